@@ -85,15 +85,17 @@ ENTRIES = {
         training_input validation_input
     """,
     "tf_internals": """
-        adapter datasets/composite_inputs datasets/eager_seeds datasets/functions datasets/lifetime
+        datasets/composite_inputs datasets/eager_seeds datasets/functions datasets/lifetime
         datasets/nodes datasets/private_caches datasets/resources devices early_adapter
-        epoch_iterators grain_datasets graph_analysis/constant_folding graph_analysis/dependencies
-        graph_analysis/graph_effects graph_analysis/log_formulas graph_analysis/row_analysis
-        graph_analysis/row_rules graph_analysis/tensor_kinds graph_analysis/update_rules graph_parts
-        guarded_calls known_code/code_objects known_code/keras_code known_code/project_files
-        known_code/reachable known_code/references known_code/stock_optimizers
-        known_code/stock_steps lifted_functions nested_metrics number_variables op_hooks op_types
-        patching py_dataset_readers replacing replicas subgraphs variables versions
+        epoch_iterators grain_datasets graph_adapter graph_analysis/constant_folding
+        graph_analysis/dependencies graph_analysis/graph_effects graph_analysis/log_formulas
+        graph_analysis/row_analysis graph_analysis/row_rules graph_analysis/tensor_kinds
+        graph_analysis/update_rules graph_parts guarded_calls input_adapter known_code/code_objects
+        known_code/keras_code known_code/project_files known_code/reachable known_code/references
+        known_code/stock_optimizers known_code/stock_steps layer_adapter lifted_functions
+        nested_metrics number_variables op_hooks op_types optimizer_adapter overriding patching
+        py_dataset_readers replacing replicas saving_adapter subgraphs variable_adapter variables
+        versions
     """,
 }
 
@@ -160,7 +162,7 @@ def lines(paths: list[Path]) -> int:
 def test_the_list_of_files_without_checked_types_only_shrinks() -> None:
     settings = (ROOT / "pyproject.toml").read_text()
     exempt = re.findall(r'^    "(tf_syncdist[\w.]+)",$', settings, re.MULTILINE)
-    assert len(exempt) <= 19
+    assert len(exempt) <= 15
     unchecked = [ROOT / f"{name.replace('.', '/')}.py" for name in exempt]
     assert lines(unchecked) <= 0.25 * lines(WRITTEN)
 

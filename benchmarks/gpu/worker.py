@@ -18,7 +18,7 @@ import tf_syncdist
 from benchmarks.common import fit_models
 from benchmarks.gpu import copies as gpu_copies
 from tf_syncdist.keras_hooks import compiled_steps
-from tf_syncdist.tf_internals import adapter, devices
+from tf_syncdist.tf_internals import devices, overriding
 
 _LOGICAL_DEVICES = flags.DEFINE_integer("logical_devices", 0, "CPU devices that stand for GPUs.")
 _MODEL = flags.DEFINE_string("model", "ResNet50", "The timed model.")
@@ -74,7 +74,7 @@ def _traced_in_segments(strategy: tf.distribute.Strategy) -> keras.Model:
     """Returns a model whose step is compiled as on several hosts, but sends as the others do."""
     model, tracer = _timed_model(strategy, True), strategy.extended.tracer
     capabilities = dataclasses.replace(tracer.capabilities, overlaps=True)
-    with adapter.changed(tracer, {"capabilities": capabilities}):
+    with overriding.changed(tracer, {"capabilities": capabilities}):
         _fit(model, _WARM_UP_STEPS)
     return model
 

@@ -11,7 +11,7 @@ import tensorflow as tf
 
 from tf_syncdist.data.input_plan import Reading
 from tf_syncdist.data.iterators import WorkerDataset
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import variable_adapter
 from tf_syncdist.tf_internals.datasets.lifetime import iterate
 
 pytestmark = pytest.mark.timeout(280)
@@ -27,7 +27,7 @@ def numbers(
 
 def values(element: object) -> list[int]:
     """Returns the parts of an element."""
-    return [int(adapter.select_replica(n, element)) for n in range(2)]
+    return [int(variable_adapter.select_replica(n, element)) for n in range(2)]
 
 
 def test_it_reads_as_many_elements_as_it_has_parts_and_completes_the_last_group() -> None:
@@ -77,7 +77,7 @@ def test_learners_are_given_none_for_what_is_left_out(is_for_fit: bool) -> None:
     data = tf.data.Dataset.range(4).map(lambda n: ({"a": n, "b": None}, None, n))
     read = WorkerDataset(data, Reading(parts=2, is_for_fit=is_for_fit))
     for number, element in enumerate(read):
-        inputs, labels, weights = adapter.select_replica(1, element)
+        inputs, labels, weights = variable_adapter.select_replica(1, element)
         assert inputs["b"] is labels is None
         assert int(inputs["a"]) == int(weights) == 2 * number + 1
         if number == 1:
@@ -90,8 +90,8 @@ def test_a_loop_in_a_function_ends() -> None:
     @tf.function
     def run(iterator: tf.data.Iterator) -> None:
         for element in iterator:
-            total.assign_add(adapter.select_replica(0, element))
-            total.assign_add(adapter.select_replica(1, element))
+            total.assign_add(variable_adapter.select_replica(0, element))
+            total.assign_add(variable_adapter.select_replica(1, element))
 
     run(iter(numbers(6, 2)))
     assert int(total) == sum(range(6))
@@ -103,7 +103,7 @@ def test_a_function_reads_for_many_learners() -> None:
     @tf.autograph.experimental.do_not_convert
     def read(iterator: tf.data.Iterator) -> tf.Tensor:
         element = iterator.get_next()
-        return tf.add_n([adapter.select_replica(n, element) for n in range(40)])
+        return tf.add_n([variable_adapter.select_replica(n, element) for n in range(40)])
 
     function = tf.function(read)
     iterator = iter(numbers(1000, 40))

@@ -16,7 +16,7 @@ from tf_syncdist.data.lone_input import lone_input
 from tf_syncdist.data.order.input_order import InputOrder, Inputs, StoredOrder
 from tf_syncdist.data.training_input import ReplicaInput
 from tf_syncdist.keras_hooks import keras_call, patches
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import input_adapter
 
 Data = tf.data.Dataset
 COUNT, BATCH, STEPS = 46, 4, 12
@@ -59,7 +59,7 @@ def noise(number):
 
 def arrays(shuffle):
     with keras_call.in_progress(keras_call.KerasCall("fit", None)):
-        made = adapter.ArrayDataAdapter(np.arange(COUNT), batch_size=BATCH, shuffle=shuffle)
+        made = input_adapter.ArrayDataAdapter(np.arange(COUNT), batch_size=BATCH, shuffle=shuffle)
         return made.get_tf_dataset()
 
 

@@ -9,7 +9,7 @@ import tensorflow as tf
 from tensorflow.python.distribute import mirrored_strategy
 
 import tf_syncdist
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import graph_adapter
 
 pytestmark = pytest.mark.timeout(280)
 
@@ -53,7 +53,9 @@ def test_nothing_is_compiled_where_operations_are_to_be_deterministic(
     strategy = tf_syncdist.SyncReplicasStrategy()
     monkeypatch.setattr(type(strategy.extended), "worker_devices", ("/device:GPU:0",))
     for is_deterministic in (False, True):
-        monkeypatch.setattr(adapter, "is_op_determinism_enabled", lambda d=is_deterministic: d)
+        monkeypatch.setattr(
+            graph_adapter, "is_op_determinism_enabled", lambda d=is_deterministic: d
+        )
         model = keras.Sequential([keras.Input((4,)), keras.layers.Dense(1)])
         monkeypatch.setattr(type(model), "distribute_strategy", strategy, raising=False)
         model.compile("sgd", "mse")

@@ -10,7 +10,7 @@ import tensorflow as tf
 import tf_syncdist
 from tf_syncdist.data.input_plan import Reading
 from tf_syncdist.data.iterators import WorkerDataset
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import graph_adapter
 
 pytestmark = pytest.mark.timeout(280)
 Pair = collections.namedtuple("Pair", "b a")
@@ -58,8 +58,10 @@ def batches(structure):
 
 @pytest.mark.parametrize("structure", STRUCTURES)
 def test_every_tensor_reaches_its_input_while_shapes_change(model, structure, monkeypatch):
-    calls, call_with = [], adapter.call_with
-    monkeypatch.setattr(adapter, "call_with", lambda *args: calls.append(1) or call_with(*args))
+    calls, call_with = [], graph_adapter.call_with
+    monkeypatch.setattr(
+        graph_adapter, "call_with", lambda *args: calls.append(1) or call_with(*args)
+    )
     iterator = batches(structure)
     values = [model.train_function(iterator)["value"] for _ in SIZES]
     np.testing.assert_array_equal(values, 2 * np.arange(len(SIZES)) * SIZES)

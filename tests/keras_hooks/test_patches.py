@@ -17,7 +17,7 @@ import tf_syncdist
 from tf_syncdist.cluster.remote.variables import forwarded
 from tf_syncdist.errors import SyncDistError, UnsupportedVersionError
 from tf_syncdist.keras_hooks import patches
-from tf_syncdist.tf_internals import adapter, patching, versions
+from tf_syncdist.tf_internals import graph_adapter, patching, source_adapter, versions
 
 from ..multi_worker.harness import fork_server
 
@@ -70,7 +70,7 @@ def _record_calls(monkeypatch, table):
             unreached.discard(patch)
             return replacement(*args, **kwargs)
 
-        monkeypatch.setattr(patch, "replacement", adapter.own_code(record))
+        monkeypatch.setattr(patch, "replacement", graph_adapter.own_code(record))
     return unreached
 
 
@@ -151,7 +151,7 @@ def test_an_untested_version_is_refused_unless_the_user_accepts_it(monkeypatch):
 
 
 def test_a_private_name_that_has_gone_is_refused(monkeypatch):
-    monkeypatch.setitem(adapter.MENTIONED, keras.Model.fit.__module__, "_renamed_epoch")
+    monkeypatch.setitem(source_adapter.MENTIONED, keras.Model.fit.__module__, "_renamed_epoch")
     versions.check.cache_clear()
     with pytest.raises(UnsupportedVersionError, match="relies on `_renamed_epoch`"):
         tf_syncdist.SyncReplicasStrategy()

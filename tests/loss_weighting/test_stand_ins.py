@@ -15,7 +15,7 @@ from keras import layers, ops
 
 import tf_syncdist
 from tf_syncdist.loss_weighting import builtin_layers, planning, stand_ins
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import graph_adapter, layer_adapter, overriding
 
 from ..multi_worker.programs import loss_grammar as grammar
 
@@ -57,7 +57,7 @@ CALLED = {
     "LoRA": (lambda: layers.Dense(3, lora_rank=2), (4,)),
     "int8": (lambda: layers.Dense(3), (4,), quantized("int8")),
     "float8": (lambda: einsum("ab,bc->ac", 3), (4,), quantized("float8")),
-    "added loss": (lambda: layers.Dense(3), (4,), adapter.with_losses.add),
+    "added loss": (lambda: layers.Dense(3), (4,), layer_adapter.with_losses.add),
     "moved batch axis": (lambda: einsum("abc,cd->bad", (6, 3)), (6, 4)),
     "summed batch axis": (lambda: einsum("abc,cd->bd", 3), (6, 4)),
     "kernel with batch axis": (lambda: einsum("ab,abc->ac", 3), (4,)),
@@ -83,7 +83,7 @@ def built(make, shape, change=lambda layer: None):
 
 @contextlib.contextmanager
 def placeholder(shape, dtype=tf.float32):
-    with adapter.FuncGraph("test").as_default():
+    with graph_adapter.FuncGraph("test").as_default():
         yield tf.compat.v1.placeholder(dtype, shape)
 
 
@@ -95,7 +95,7 @@ def test_a_placeholder_is_like_the_output(name, rows):
         real = layer(given, training=True)
         stand_in = stand_ins.for_transformer_layer(layer, (given,), {"training": True})
     assert (stand_in.dtype, stand_in.shape.as_list()) == (real.dtype, real.shape.as_list())
-    assert real is not given and not adapter.attachments(real)
+    assert real is not given and not layer_adapter.attachments(real)
 
 
 @pytest.mark.parametrize("name", CALLED)
@@ -121,7 +121,7 @@ def test_a_layer_is_called_for_other_inputs(name):
         assert is_called(tf.sparse.from_dense(given))
         assert is_called(tf.RaggedTensor.from_tensor(given))
         assert is_called(tf.compat.v1.placeholder(tf.float32))
-        adapter.attach(given, adapter.MASK, given[..., 0] > 0)
+        layer_adapter.attach(given, layer_adapter.MASK, given[..., 0] > 0)
         assert is_called(given)
 
 
@@ -239,7 +239,7 @@ def outcome(tracer, model, batch):
     """Returns all that the analysis decides and logs."""
     warnings = []
     planning._plans.pop(model.train_function, None)
-    with tf.Graph().as_default(), adapter.changed(tracer, {"say": warnings.append}):
+    with tf.Graph().as_default(), overriding.changed(tracer, {"say": warnings.append}):
         found = planning.plan_of(tracer, model, "train", model.train_step, batch, 2, 12)
     assumed = found.assumptions and (
         found.assumptions.explained,

@@ -50,18 +50,19 @@ def test_what_has_moved_is_named(name: str, tmp_path: Path) -> None:
 def test_only_the_adapters_touch_private_modules() -> None:
     package = Path(tf_syncdist.__file__).parent
     private = re.compile(r"tensorflow\.python|keras\.src")
-    found = {path.name for path in package.rglob("*.py") if private.search(path.read_text())}
-    assert found == {"adapter.py", "early_adapter.py", "internals.py"}
+    found = {path for path in package.rglob("*.py") if private.search(path.read_text())}
+    adapters = set(package.glob("tf_internals/*_adapter.py"))
+    assert [path.name for path in found - adapters] == ["internals.py"]
 
 
 def test_threads_without_work_sleep_where_workers_share_a_machine(tmp_path: Path) -> None:
     program, log = tmp_path / "program.py", tmp_path / "log"
     program.write_text(
         "import tensorflow as tf\n"
-        "from tf_syncdist.tf_internals import adapter\n"
-        "adapter.let_threads_sleep()\n"
+        "from tf_syncdist.tf_internals import graph_adapter\n"
+        "graph_adapter.let_threads_sleep()\n"
         "assert int(tf.constant(1) + 1) == 2\n"
-        "adapter.let_threads_sleep()\n"
+        "graph_adapter.let_threads_sleep()\n"
         "print('spins:', not adapter._context().config.experimental.disable_thread_spinning)\n"
     )
     assert fork_server().start([str(program)], {}, tmp_path, log).wait(240) == 0

@@ -8,13 +8,13 @@ from typing import Any
 import keras
 
 from tf_syncdist.checkpoints import state_tree
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import saving_adapter
 
 _ATTRIBUTES = {
     keras.callbacks.EarlyStopping: ("wait", "stopped_epoch", "best", "best_epoch", "best_weights"),
     keras.callbacks.ReduceLROnPlateau: ("wait", "best", "cooldown_counter"),
-    keras.callbacks.ModelCheckpoint: ("best", *adapter.CHECKPOINT_COUNTERS),
-    keras.callbacks.SwapEMAWeights: (adapter.IS_SWAPPED,),
+    keras.callbacks.ModelCheckpoint: ("best", *saving_adapter.CHECKPOINT_COUNTERS),
+    keras.callbacks.SwapEMAWeights: (saving_adapter.IS_SWAPPED,),
     keras.callbacks.History: ("epoch", "history"),
 }
 
@@ -32,7 +32,7 @@ def read_states(callbacks: Iterable[Any], is_for_transfer: bool = False) -> dict
             name: _copy_of(name, value)
             for name, value in vars(callback).items()
             if name in _attributes_of(callback)
-            and not (is_for_transfer and name == adapter.IS_SWAPPED)
+            and not (is_for_transfer and name == saving_adapter.IS_SWAPPED)
         }
         states[key] = {"attributes": attributes}
         if hasattr(callback, "get_backup_state"):

@@ -14,7 +14,7 @@ import tensorflow as tf
 
 from tf_syncdist.checkpoints.checkpoint import Checkpoint
 from tf_syncdist.checkpoints.checkpoint_team import CheckpointTeam
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import variable_adapter
 from tf_syncdist.tf_internals.variables import assign, is_accumulator, is_random_state
 from tf_syncdist.transport.collectives.reductions import Combination
 from tf_syncdist.worker.metrics import combining
@@ -74,13 +74,13 @@ class WorkerState:
         gradient_scale: int,
     ) -> None:
         # The devices of a worker hold equal accumulators, so the first one stands for all of them.
-        devices = max((len(adapter.components(v.value)) for v in variables), default=1)
+        devices = max((len(variable_adapter.components(v.value)) for v in variables), default=1)
         self._gradient_scale = gradient_scale / devices
         self._worker = worker
         self._variables = {f"variable {i}": v.value for i, v in enumerate(variables)}
         self._metrics = {f"metric {i}": v.value for i, v in enumerate(metrics)}
         for key, variable in outside.items():
-            kind = self._metrics if adapter.is_sync_on_read(variable) else self._variables
+            kind = self._metrics if variable_adapter.is_sync_on_read(variable) else self._variables
             kind[_OUTSIDE + key] = variable
         self._recurrent = {f"recurrent {i}": v for i, v in enumerate(recurrent_states)}
         self._generators = {k: v for k, v in self._variables.items() if is_random_state(v)}
@@ -189,7 +189,9 @@ class WorkerState:
             assign([variable], [value * self._gradient_scale if is_first else tf.zeros_like(value)])
         _restore_totals(metrics, checkpoint, holds_sums=is_first)
         for key, values in own.items():
-            for component, value in zip(adapter.components(known[key]), values, strict=True):
+            for component, value in zip(
+                variable_adapter.components(known[key]), values, strict=True
+            ):
                 component.assign(value)
         self._worker.seeds.accept(known[key] for key in own)
         return [known[key] for key in own] if is_within_epoch else []
@@ -211,7 +213,7 @@ def _restore_totals(
         variable = metrics.get(key)
         if variable is None or variable.shape != np.shape(total):
             continue
-        for number, component in enumerate(adapter.components(variable)):
+        for number, component in enumerate(variable_adapter.components(variable)):
             is_holder = not is_sum or (holds_sums and number == 0)
             start = np.broadcast_to(getattr(variable, "start", 0), variable.shape)
             component.assign(np.asarray(total if is_holder else start, total.dtype))
@@ -219,8 +221,11 @@ def _restore_totals(
 
 def _copies(variables: Mapping[str, tf.Variable]) -> dict[str, np.ndarray]:
     """Returns the values of each variable on this worker's devices, stacked."""
-    return {k: np.stack([c.numpy() for c in adapter.components(v)]) for k, v in variables.items()}
+    return {
+        k: np.stack([c.numpy() for c in variable_adapter.components(v)])
+        for k, v in variables.items()
+    }
 
 
 def _fits(variable: tf.Variable, copies: np.ndarray) -> bool:
-    return copies.shape == (len(adapter.components(variable)), *variable.shape)
+    return copies.shape == (len(variable_adapter.components(variable)), *variable.shape)

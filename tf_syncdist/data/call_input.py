@@ -25,7 +25,7 @@ from tf_syncdist.data.seeking.pipeline_facts import can_be_restarted, has_genera
 from tf_syncdist.data.sources.batch_turns import Turns
 from tf_syncdist.data.sources.torch_loaders import is_loader, is_shuffled
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import input_adapter, layer_adapter
 from tf_syncdist.tf_internals.grain_datasets import GrainShuffles, is_grain
 
 LOOPING_METHODS = ("fit", "evaluate", "predict")
@@ -281,8 +281,10 @@ class CallInput:
             # Reading past the end of the epoch would stop the threads that fetch the next one.
             return dataset.take(data.num_batches)
         builds = self.method != "predict" and isinstance(self.data, tf.data.Dataset)
-        lacks_size = builds and needs_size and adapter.static_batch_size(dataset) is None
-        if not (lacks_size or (builds and adapter.needs_batch(self.model, dataset.element_spec))):
+        lacks_size = builds and needs_size and input_adapter.static_batch_size(dataset) is None
+        if not (
+            lacks_size or (builds and layer_adapter.needs_batch(self.model, dataset.element_spec))
+        ):
             return dataset
         if self.whole_batches and self.order is not None and can_be_restarted(dataset):
             # The result of `read_first` would hide the source.
@@ -316,7 +318,7 @@ def _own_generators(data: Any) -> list[PythonGenerator]:
 def _batching_of(arguments: dict[str, Any]) -> tuple[int | None, int | None]:
     """Returns the size of the batches into which Keras slices arrays, and their total rows."""
     given = tuple(arguments.get(name) for name in _ARRAYS)
-    if not adapter.can_convert_arrays(given):
+    if not input_adapter.can_convert_arrays(given):
         return None, None
     shapes = [array.shape for array in keras.tree.flatten(given) if array is not None]
     if not shapes or not len(shapes[0]):

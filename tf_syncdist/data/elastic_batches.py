@@ -29,7 +29,7 @@ from tf_syncdist.data.division.deferral import (
 from tf_syncdist.data.division.rules import BY_POSITION, Rules
 from tf_syncdist.data.division.streams import CallSite as CallSite
 from tf_syncdist.data.division.streams import RandomStreams
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import graph_adapter
 from tf_syncdist.tf_internals.datasets import nodes
 from tf_syncdist.tf_internals.datasets.functions import DatasetFunction
 
@@ -114,7 +114,7 @@ class Preparer:
 
         def prepare_expected(numbered: tuple) -> Unprepared:
             number, raw = numbered
-            (pieces,) = adapter.call_python(wanted, [], [tf.TensorSpec([3], tf.int64)])
+            (pieces,) = graph_adapter.call_python(wanted, [], [tf.TensorSpec([3], tf.int64)])
             size = rows.batch_size(raw)
             first, last = tf.unstack(tf.minimum(pieces[:2] * size // pieces[2], size))
             prepared = tf.cond(

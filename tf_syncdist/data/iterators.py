@@ -17,7 +17,7 @@ from tf_syncdist.data.input_plan import InputStart, Reading
 from tf_syncdist.data.passes import Passes
 from tf_syncdist.data.seeker import Seeker
 from tf_syncdist.data.sources.piece_reader import AgreedInput, PieceReader
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import variable_adapter
 from tf_syncdist.tf_internals.datasets import lifetime
 
 # Keras (3.10 to 3.16) recognizes a distributed dataset by the name and the package of its class,
@@ -255,14 +255,16 @@ class FitIterator(Iterator):
         if source.reading.parts == 1:
             return elements.get_next()
         if source.reading.part_size is None:
-            return adapter.per_replica([elements.get_next() for _ in range(source.reading.parts)])
+            return variable_adapter.per_replica(
+                [elements.get_next() for _ in range(source.reading.parts)]
+            )
         stacked = elements.get_next()
         # Otherwise all batches would pass through the first GPU.
         with tf.device("/CPU:0"):
             columns = [
                 tf.split(tensor, source.reading.parts) for tensor in tf.nest.flatten(stacked)
             ]
-        return adapter.per_replica(
+        return variable_adapter.per_replica(
             [tf.nest.pack_sequence_as(stacked, part) for part in zip(*columns, strict=True)]
         )
 

@@ -9,7 +9,7 @@ from tf_syncdist.data.batches.assignment import Assignment
 from tf_syncdist.data.division.divider import DivisionRequest, divide
 from tf_syncdist.data.job_inputs import OpenInput
 from tf_syncdist.data.passes import Passes
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import input_adapter
 
 
 class LearnerBatches(NamedTuple):
@@ -60,7 +60,7 @@ def learner_batches(
     """
     count = int(dataset.cardinality()) if batches is None else batches
     if batch_size is None and learners > 1:
-        batch_size = adapter.static_batch_size(dataset)
+        batch_size = input_adapter.static_batch_size(dataset)
     ends = count == tf.data.UNKNOWN_CARDINALITY
     per_step = learners * (1 if sharding.is_unsharded(dataset) else num_workers)
     passes = None

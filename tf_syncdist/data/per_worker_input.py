@@ -14,7 +14,7 @@ from tf_syncdist.data.job_inputs import JobInputs, OpenInput
 from tf_syncdist.data.sources.batch_pieces import BatchSplitter
 from tf_syncdist.data.sources.piece_reader import AgreedInput
 from tf_syncdist.data.sources.step_sizes import StepSizes
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import input_adapter
 
 
 @dataclasses.dataclass(frozen=True)
@@ -52,7 +52,7 @@ class PerWorkerInput:
         if self.fit is not None and self.fit.has_replica_batches:
             return self._grouped(batches)
         if self.assignment.parts > 1:
-            rows.check_static_rows(adapter.zipped(self.opened.rules.dataset))
+            rows.check_static_rows(input_adapter.zipped(self.opened.rules.dataset))
         pieces = self._splitter.split(batches)
         return pieces.take(plan.batches) if plan.batches >= 0 and not plan.repeats else pieces
 

@@ -23,7 +23,7 @@ from tf_syncdist.data.division.rules import Rules
 from tf_syncdist.data.division.streams import CallSite, RandomStreams
 from tf_syncdist.data.elastic_batches import preparer_of
 from tf_syncdist.data.shares.shares import Shares
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import input_adapter, variable_adapter
 
 _PREFETCHED_BATCHES = 2
 
@@ -62,14 +62,14 @@ class ScheduledRows:
         self._expected = self._portion(())
         # On a GPU, each read by the pipeline would wait for the running step.
         with tf.init_scope(), tf.device("/CPU:0"):
-            self._variable = adapter.plain_variable(
+            self._variable = variable_adapter.plain_variable(
                 np.array(self._expected, np.int64), trainable=False
             )
         self._last: Part | None = None
 
     def dataset(self, probe: Probe, repeats: bool) -> tf.data.Dataset:
         """Returns an `ExpectedPart` for each global batch, and with `repeats` for each pass."""
-        rows.check_static_rows(adapter.zipped(self._rules.dataset))
+        rows.check_static_rows(input_adapter.zipped(self._rules.dataset))
         preparer = self._preparer
 
         def prepare_expected(numbered: tuple) -> ExpectedPart:
@@ -93,8 +93,8 @@ class ScheduledRows:
         elif (portion := self._portion(shares)) == element.portion.numpy().tolist():
             part = element.part
         else:
-            number = adapter.select_replica(0, element.part.number)
-            raw = adapter.to_flat_tensors(self._raw.element_spec, element.raw)
+            number = variable_adapter.select_replica(0, element.part.number)
+            raw = input_adapter.to_flat_tensors(self._raw.element_spec, element.raw)
             with tf.device("/CPU:0"):
                 part = self._prepare_again(raw, number, tf.constant(portion, tf.int64))
         self._last = part
@@ -112,7 +112,7 @@ class ScheduledRows:
         if self._preparer is not None and self._preparer.examples.stages:
             examples = tf.data.Dataset.from_tensor_slices(raw)
             return probe(number, *divider.samplers(examples, self._preparer.examples))
-        rows.assert_equal_rows(raw, adapter.zipped(self._raw))
+        rows.assert_equal_rows(raw, input_adapter.zipped(self._raw))
         is_random = (
             self._preparer.examples.is_random
             if self._preparer
@@ -135,11 +135,11 @@ class ScheduledRows:
         spec = self._raw.element_spec
 
         def prepare(raw: list[tf.Tensor], number: tf.Tensor, portion: tf.Tensor) -> Any:
-            batch = adapter.from_flat_tensors(spec, raw)
+            batch = input_adapter.from_flat_tensors(spec, raw)
             part = self._part(batch, number, portion, CallSite.IN_STEP)
             return part if self._devices == 1 else rows.for_devices(part, self._devices)
 
         numbers = [tf.TensorSpec(shape, tf.int64) for shape in ([], [3])]
-        signature = [adapter.flat_tensor_specs(spec), *numbers]
+        signature = [input_adapter.flat_tensor_specs(spec), *numbers]
         function: Callable[..., Part] = tf.function(prepare, signature, autograph=False)
         return function

@@ -23,7 +23,7 @@ from tf_syncdist.data.batches.ratios import with_ratio
 from tf_syncdist.data.division import divider
 from tf_syncdist.data.division.divider import Divided, DivisionRequest
 from tf_syncdist.data.division.rules import Rules
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import input_adapter, variable_adapter
 from tf_syncdist.tf_internals.datasets import nodes
 
 _Policy = tf.data.experimental.AutoShardPolicy
@@ -76,7 +76,7 @@ def pieces_of_batches(rules: Rules, request: DivisionRequest) -> Divided:
     dataset, assignment = rules.dataset, request.assignment
     count = int(dataset.cardinality())
     if assignment.parts > 1:
-        rows.check_static_rows(adapter.zipped(dataset))
+        rows.check_static_rows(input_adapter.zipped(dataset))
     if is_per_worker(dataset):
         # An elastic job, in which each worker slices its whole batches itself.
         own = own_shard(dataset, assignment)
@@ -92,7 +92,7 @@ def own_shard(dataset: tf.data.Dataset, assignment: Assignment) -> tf.data.Datas
     """Returns the batches that the auto-shard policy OFF, FILE or HINT gives this worker."""
     if is_unsharded(dataset):
         return dataset
-    return adapter.shard_by_files(dataset, assignment.num_workers, assignment.worker)
+    return input_adapter.shard_by_files(dataset, assignment.num_workers, assignment.worker)
 
 
 def as_per_worker(dataset: tf.data.Dataset) -> tf.data.Dataset:
@@ -153,7 +153,7 @@ def emptied(batch: Any) -> Any:
 
     def empty(leaf: Any) -> Any:
         if isinstance(leaf, tf.distribute.DistributedValues):
-            return adapter.per_replica(list(map(empty, leaf.values)))
+            return variable_adapter.per_replica(list(map(empty, leaf.values)))
         return rows.between(leaf, zero, zero)
 
     return tf.nest.map_structure(empty, batch)
@@ -181,7 +181,9 @@ def group(
 
     def join(*batches: tuple) -> Any:
         columns = zip(*batches, strict=True)
-        leaves = [adapter.per_replica(next(columns)) if each else None for each in is_present]
+        leaves = [
+            variable_adapter.per_replica(next(columns)) if each else None for each in is_present
+        ]
         return tf.nest.pack_sequence_as(spec, leaves)
 
     def padded(*leaves: Any) -> tuple:

@@ -22,7 +22,7 @@ from tf_syncdist.data.sources.source_planner import (
     earliest_cuts,
     plan_source,
 )
-from tf_syncdist.tf_internals import adapter, grain_datasets
+from tf_syncdist.tf_internals import grain_datasets, input_adapter
 from tf_syncdist.tf_internals.datasets import nodes
 
 
@@ -39,7 +39,7 @@ def choose_source_plan(
     if is_of_keras or sharding.is_per_worker(dataset) or not has_rows:
         return None
     # A batch with fewer examples than pieces would last for too few steps.
-    if (adapter.static_batch_size(dataset) or layout.pieces) < layout.pieces:
+    if (input_adapter.static_batch_size(dataset) or layout.pieces) < layout.pieces:
         return None
     plan = plan_source(dataset, _limits(dataset, order, fit, layout, num_workers))
     common = [] if plan is None else common_nodes(plan)

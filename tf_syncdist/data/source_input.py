@@ -27,7 +27,7 @@ from tf_syncdist.data.sources.piece_reader import AgreedInput
 from tf_syncdist.data.sources.share_pieces import ShareSplitter
 from tf_syncdist.data.sources.step_sizes import StepSizes
 from tf_syncdist.data.sources.turn_cycle import Portion
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import input_adapter
 from tf_syncdist.tf_internals.datasets import lifetime, nodes
 
 
@@ -65,7 +65,7 @@ class SourceInput:
     def pieces(self) -> tf.data.Dataset:
         """Returns the pieces of the batches from this worker's part of the source."""
         plan, assignment, dataset = self.plan, self.assignment, self.opened.rules.dataset
-        rows.check_static_rows(adapter.zipped(dataset))
+        rows.check_static_rows(input_adapter.zipped(dataset))
         turns = self.fit.turns if self.fit else None
         if isinstance(turns, ShareTurns):
             return self._split_by_share(dataset, ShareSplitter(turns.portion))

@@ -12,7 +12,7 @@ from tf_syncdist.data.division.rules import Rules
 from tf_syncdist.data.division.streams import RandomStreams
 from tf_syncdist.data.order.input_order import InputOrder
 from tf_syncdist.data.order.ordered_pipeline import OrderedPipeline
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import variable_adapter
 
 
 class ValidationInput:
@@ -27,7 +27,7 @@ class ValidationInput:
         self.first_batch = 0
         # The `Assignment.turns` of the shard being read. As a variable, it needs no new pipeline.
         with tf.init_scope(), tf.device("/CPU:0"):
-            self._turns = adapter.plain_variable([True], shape=[None], trainable=False)
+            self._turns = variable_adapter.plain_variable([True], shape=[None], trainable=False)
         self._divided: tuple[OrderedPipeline, tf.data.Dataset] | None = None
 
     def whole(self, data: tf.data.Dataset, epoch: int) -> tf.data.Dataset:

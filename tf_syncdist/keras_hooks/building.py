@@ -18,7 +18,7 @@ from tf_syncdist.keras_hooks.keras_call import has_custom_step
 from tf_syncdist.loss_weighting import planning
 from tf_syncdist.loss_weighting.probe import StepProbe
 from tf_syncdist.step.step_tracing import StepTracer
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import layer_adapter, optimizer_adapter
 from tf_syncdist.tf_internals.variables import optimizers_of
 
 # The kinds of step ("train", "test") for which each model was built since its last `compile`. A
@@ -58,7 +58,7 @@ def build_for_step(
             else:
                 updates = probe.updates
                 _mark_built(model)
-        elif adapter.has_unbuilt_losses_or_metrics(model):
+        elif layer_adapter.has_unbuilt_losses_or_metrics(model):
             _build_by_calling(model, batch)
         if not all(getattr(metric, "built", True) for metric in model.metrics):
             # The step ignores the metrics of `compile`. Keras fails to read them unless they exist.
@@ -68,7 +68,7 @@ def build_for_step(
 
 
 def _has_unbuilt_layers(model: keras.Model) -> bool:
-    return not all(layer.built for layer in adapter.all_layers(model))
+    return not all(layer.built for layer in layer_adapter.all_layers(model))
 
 
 def _needs_trace(model: keras.Model, kind: str) -> bool:
@@ -81,7 +81,7 @@ def _needs_trace(model: keras.Model, kind: str) -> bool:
     optimizers = optimizers_of(model).values()
     unknown = [each for each in optimizers if each is not model.optimizer or has_custom_step(model)]
     needs_optimizers = kind == "train" and not all(each.built for each in unknown)
-    return needs_optimizers or adapter.has_unbuilt_losses_or_metrics(model)
+    return needs_optimizers or layer_adapter.has_unbuilt_losses_or_metrics(model)
 
 
 def _first_trace(
@@ -107,7 +107,7 @@ def _build_by_calling(model: keras.Model, batch: Any) -> None:
     # before it calls it, and the next attempt skips what is built.
     for _ in range(3):
         with contextlib.suppress(Exception):
-            return adapter.build_symbolically(model, batch)
+            return layer_adapter.build_symbolically(model, batch)
 
 
 def _build_optimizers(model: keras.Model, updates: Sequence[tuple[Any, list]]) -> None:
@@ -126,7 +126,7 @@ def _build_optimizers(model: keras.Model, updates: Sequence[tuple[Any, list]]) -
 
 
 def _belongs_to(optimizer: Any, model: keras.Model) -> bool:
-    return adapter.strategy_of(optimizer) is model.distribute_strategy
+    return optimizer_adapter.strategy_of(optimizer) is model.distribute_strategy
 
 
 def batch_size_error(

@@ -14,7 +14,7 @@ from tf_syncdist.keras_hooks import building
 from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.loss_weighting import doubts
 from tf_syncdist.step.step_tracing import StepTracer
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import graph_adapter
 from tf_syncdist.tf_internals.variables import variables_in_training
 from tf_syncdist.worker.fatal_errors import cause_of
 from tf_syncdist.worker.worker import Worker
@@ -80,7 +80,7 @@ def explaining_memory(call: KerasCall) -> Iterator[None]:
         yield
     except tf.errors.ResourceExhaustedError as error:
         if call.is_undivided:
-            adapter.set_message(error, f"{error.message}\n{doubts.out_of_memory(call.doubt)}")
+            graph_adapter.set_message(error, f"{error.message}\n{doubts.out_of_memory(call.doubt)}")
         raise
 
 

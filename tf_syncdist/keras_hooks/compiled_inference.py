@@ -11,7 +11,7 @@ import tensorflow as tf
 
 from tf_syncdist.keras_hooks import compiled_steps
 from tf_syncdist.keras_hooks.keras_call import KerasCall
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import graph_adapter, layer_adapter
 from tf_syncdist.worker.worker import Worker
 
 
@@ -26,17 +26,19 @@ def compile_if_requested(
         step: The replica function that the strategy has made of `fn`.
         worker: Logs why XLA cannot compile the step.
     """
-    if call is None or call.trains or tf.executing_eagerly() or adapter.is_compiled():
+    if call is None or call.trains or tf.executing_eagerly() or graph_adapter.is_compiled():
         return step
     model = call.model
-    is_of_keras = fn == model.test_step or getattr(fn, "__name__", "") == adapter.STEP_FUNCTION
+    is_of_keras = (
+        fn == model.test_step or getattr(fn, "__name__", "") == layer_adapter.STEP_FUNCTION
+    )
     device, *others = model.distribute_strategy.extended.worker_devices
     # Keras does not compile for several devices either; their losses need each other's values.
     if others or not (is_of_keras and compiled_steps.was_requested(model)):
         return step
-    converted = adapter.convert(step)
+    converted = graph_adapter.convert(step)
 
-    @adapter.own_code
+    @graph_adapter.own_code
     def compiled_step(data: Any) -> Any:
         try:
             function = tf.function(

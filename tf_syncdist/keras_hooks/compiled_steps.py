@@ -23,7 +23,13 @@ from tf_syncdist.step.stages.update_marker import (
     NotDivisibleError,
     without_update,
 )
-from tf_syncdist.tf_internals import adapter, replicas
+from tf_syncdist.tf_internals import (
+    graph_adapter,
+    layer_adapter,
+    overriding,
+    replicas,
+    variable_adapter,
+)
 from tf_syncdist.tf_internals.datasets import composite_inputs
 from tf_syncdist.tf_internals.devices import are_gpus, local_devices
 from tf_syncdist.tf_internals.graph_analysis import graph_effects
@@ -61,7 +67,7 @@ def compiles(model: Any) -> bool:
 
 def was_requested(model: Any) -> bool:
     """Returns whether XLA was requested for a replicated model whose layers all support it."""
-    return (compiles(model) or model in _requested) and adapter.model_supports_jit(model)
+    return (compiles(model) or model in _requested) and layer_adapter.model_supports_jit(model)
 
 
 def _is_replicated(strategy: Any) -> bool:
@@ -93,7 +99,7 @@ def log_uncompiled(worker: Worker, steps: str, why: str) -> None:
 def _compiles_by_default(model: keras.Model, strategy: Any) -> bool:
     """Resolves `jit_compile="auto"` as Keras does without a strategy."""
     on_gpus = are_gpus(strategy.extended.worker_devices)
-    return on_gpus and adapter.model_supports_jit(model)
+    return on_gpus and layer_adapter.model_supports_jit(model)
 
 
 def compile_model(original: Callable, model: keras.Model, /, *args: Any, **kwargs: Any) -> None:
@@ -107,7 +113,7 @@ def compile_model(original: Callable, model: keras.Model, /, *args: Any, **kwarg
     _requested.discard(model)
     bound = inspect.signature(original).bind(model, *args, **kwargs)
     given = bound.arguments.get("jit_compile", "auto")
-    if model.run_eagerly or adapter.is_op_determinism_enabled():
+    if model.run_eagerly or graph_adapter.is_op_determinism_enabled():
         # As Keras does: XLA cannot compile all operations then.
         return
     if given is True or (given == "auto" and _compiles_by_default(model, strategy)):
@@ -133,7 +139,7 @@ def compiled(
     `weighting` is `None` in the strategies that average models, whose replicas share no batch.
     """
 
-    @adapter.own_code
+    @graph_adapter.own_code
     def step(data: Any) -> Any:
         updates: list[MarkedUpdate] = []
 
@@ -188,7 +194,7 @@ def why_not(model: Any, spec: Any, strategy: tf.distribute.Strategy) -> str:
     if not compiles(model) or _asked[model] or spec is None:
         return ""
     _asked[model] = True
-    for layer in adapter.all_layers(model):
+    for layer in layer_adapter.all_layers(model):
         if not layer.supports_jit:
             return f"the layer {layer.name!r} does not support it"
     devices = strategy.extended.worker_devices
@@ -203,7 +209,7 @@ def why_not(model: Any, spec: Any, strategy: tf.distribute.Strategy) -> str:
         updates: list[MarkedUpdate] = []
         # XLA may support an operation, but not its gradient.
         # Its own collectives would have no place in the order of those that sum the gradients.
-        with adapter.recording_gradients(), strategy.extended.without_xla_collectives():
+        with graph_adapter.recording_gradients(), strategy.extended.without_xla_collectives():
             traced = try_compiling(
                 lambda data: _backward(model, step, updates, data), spec, devices[-1]
             )
@@ -212,7 +218,7 @@ def why_not(model: Any, spec: Any, strategy: tf.distribute.Strategy) -> str:
 
     try:
         # With several devices, TensorFlow would log that eager steps are slow.
-        with strategy.scope(), adapter.changed(tf.get_logger(), {"log": lambda *_: None}):
+        with strategy.scope(), overriding.changed(tf.get_logger(), {"log": lambda *_: None}):
             strategy.extended.call_for_each_replica(lower)
     except Exception as e:  # noqa: BLE001 - a mistake of the program's shows in the step itself
         return reason_of(e)
@@ -222,7 +228,9 @@ def why_not(model: Any, spec: Any, strategy: tf.distribute.Strategy) -> str:
 def _check_learners_have_copies(traced: Any, update: MarkedUpdate, strategy: Any) -> None:
     """Raises if a step uses a variable that learners share. XLA cannot reach another device."""
     writes = graph_effects.count_writes(traced)
-    trained = {id(adapter.components(variable)[0]) for variable, _ in update.tensors_by_variable()}
+    trained = {
+        id(variable_adapter.components(variable)[0]) for variable, _ in update.tensors_by_variable()
+    }
     for variable in traced.graph.variables:
         is_written = writes[id(variable)] or id(variable) in trained or is_loss_scale(variable)
         if not (is_written and strategy.extended.tracer.registry.knows(variable)):

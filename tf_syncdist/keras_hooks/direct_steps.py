@@ -23,7 +23,7 @@ from tf_syncdist.keras_hooks import keras_call
 from tf_syncdist.keras_hooks.fit_hooks import FitHooks
 from tf_syncdist.loss_weighting import planning
 from tf_syncdist.step.trace_keys import GeneralTrace, TraceKeys
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import graph_adapter, layer_adapter, overriding, variable_adapter
 from tf_syncdist.tf_internals.known_code import stock_steps
 
 # TensorFlow warns if many of the last ten calls that it has seen were traced. So it must see this
@@ -50,7 +50,7 @@ def make_train_function(
     previous = model.train_function
     result = original(model, *args, **kwargs)
     if model.train_function is not previous:
-        step = adapter.step_function_of(model.train_function)
+        step = layer_adapter.step_function_of(model.train_function)
         if step is not None:
             is_static = functools.partial(planning.needs_static_size, model)
             read_settings = functools.partial(stock_steps.settings_of, model)
@@ -64,7 +64,7 @@ def make_train_function(
 
 
 def _with_global_logs(hooks: FitHooks, model: keras.Model, train_function: Callable) -> Callable:
-    @adapter.own_code
+    @graph_adapter.own_code
     def train(iterator: Any) -> Any:
         logs, call = train_function(iterator), keras_call.current()
         is_read = call is not None and call.combines_logs and call.model is model
@@ -75,14 +75,14 @@ def _with_global_logs(hooks: FitHooks, model: keras.Model, train_function: Calla
 
 def _trace_for_all_sizes(hooks: FitHooks, step: Any, keys: TraceKeys, first: Any) -> None:
     """Traces `step` with an unknown batch size, and uses that for all batches if it is exact."""
-    is_dense = _shapes_of(tf.nest.flatten(adapter.select_replica(0, first))) is not None
+    is_dense = _shapes_of(tf.nest.flatten(variable_adapter.select_replica(0, first))) is not None
     is_global = hooks.is_elastic or hooks.tracer.replicas_in_update == 1
     is_single_part = isinstance(first, Part) and isinstance(first.share, tf.Tensor)
     if not (is_dense and (is_global or is_single_part) and keys.allows_general_trace):
         return
     attempt = GeneralTrace(first.batch if isinstance(first, Part) else first)
     # A step that needs a static size can raise anything. The static trace reports other errors.
-    with contextlib.suppress(Exception), adapter.changed(hooks, {"general_trace": attempt}):
+    with contextlib.suppress(Exception), overriding.changed(hooks, {"general_trace": attempt}):
         step.get_concrete_function(keys.general_spec(first))
         keys.record_general_trace()
 
@@ -118,7 +118,7 @@ def _with_direct_calls(
         calls_since_trace = 0 if was_traced else calls_since_trace + 1
         return logs
 
-    @adapter.own_code
+    @graph_adapter.own_code
     def train(iterator: Any) -> Any:
         if tf.config.functions_run_eagerly():
             return train_function(iterator)
@@ -145,7 +145,7 @@ def _with_direct_calls(
         if streak is None or shapes is None or shapes != streak.shapes:
             streak = streaks[iterator] = _Streak(shapes)
         elif not streak.is_resolved and calls_since_trace >= _CALLS_AFTER_TRACE:
-            streak.call = adapter.direct_call(step, with_key(batch), leaves)
+            streak.call = graph_adapter.direct_call(step, with_key(batch), leaves)
             streak.is_resolved = True
         try:
             if streak.call is None:

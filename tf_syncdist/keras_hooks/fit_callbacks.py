@@ -9,7 +9,7 @@ import keras
 import tensorflow as tf
 
 from tf_syncdist.keras_hooks.keras_call import KerasCall
-from tf_syncdist.tf_internals import adapter, epoch_iterators
+from tf_syncdist.tf_internals import epoch_iterators, overriding
 from tf_syncdist.worker.decisions import LocalDecisions
 
 
@@ -105,7 +105,7 @@ def added(
         callback.set_model(model)
         callback.set_params(params)
     # Keras uses such a list as it is, and the program may use it again.
-    with adapter.changed(callbacks, {"callbacks": [*first, *callbacks.callbacks, *last]}):
+    with overriding.changed(callbacks, {"callbacks": [*first, *callbacks.callbacks, *last]}):
         yield
 
 

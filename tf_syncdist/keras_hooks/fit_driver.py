@@ -30,7 +30,7 @@ from tf_syncdist.keras_hooks.resumable_fit import BackupCallback, ResumableFit
 from tf_syncdist.keras_hooks.script_checks import batch_logs, training_settings
 from tf_syncdist.keras_hooks.shared_files import each_callback
 from tf_syncdist.keras_hooks.strategy_hooks import StrategyHooks
-from tf_syncdist.tf_internals import adapter, epoch_iterators, variables
+from tf_syncdist.tf_internals import epoch_iterators, overriding, variables
 from tf_syncdist.transport.collectives.reductions import Combination
 from tf_syncdist.worker import fit_start, peer_exits, refusal
 from tf_syncdist.worker.evaluation.validation import Validation, has_batch_hooks
@@ -192,7 +192,7 @@ class FitDriver:
             backup.options, self._hooks.setting, call.model, call, self._fit, self._result
         )
         stack.enter_context(contextlib.closing(resumable.checkpointer))
-        stack.enter_context(adapter.changed(backup, {"fit": resumable}))
+        stack.enter_context(overriding.changed(backup, {"fit": resumable}))
         result = resumable.checkpointer.stored_result(call.arguments.get("epochs", 1))
         if result is not None:
             self._fit.result = result

@@ -22,7 +22,7 @@ from tf_syncdist.step.batch_statistics import BatchStatistics
 from tf_syncdist.step.step_tracing import StepTracer
 from tf_syncdist.step.trace_keys import GeneralTrace
 from tf_syncdist.step.traced_step import TracedStep
-from tf_syncdist.tf_internals import adapter, epoch_iterators
+from tf_syncdist.tf_internals import epoch_iterators, layer_adapter, overriding
 from tf_syncdist.tf_internals.number_variables import outside_of_run
 from tf_syncdist.tf_internals.replicas import WorkerExtended
 from tf_syncdist.tf_internals.variables import recurrent_states
@@ -233,7 +233,7 @@ class FitHooks:
             if self.worker.has_rounds:
                 stack.callback(self.worker.rates.end_fit)
             stack.enter_context(shielding_loaders(defers_sigterm))
-            stack.enter_context(adapter.changed(self, {"driver": driver}))
+            stack.enter_context(overriding.changed(self, {"driver": driver}))
             stack.enter_context(driver.running())
             yield
 
@@ -264,7 +264,7 @@ class FitHooks:
             tf.init_scope(),
             tracer.at(TracedStep()),
             tracer.context.changed(replica_weighting=None, is_undivided=False),
-            adapter.changed(tracer, {"batch_statistics": statistics}),
+            overriding.changed(tracer, {"batch_statistics": statistics}),
             whole_batch_metrics.detecting(model, tracer) as names,
         ):
             why_not = compiled_steps.why_not(model, batch, tracer.strategy)
@@ -307,7 +307,7 @@ class FitHooks:
                 "attributes of the model"
             )
         is_in_step = self.tracer.site is not None or keras_call.is_local()
-        if self.worker.is_open and not is_in_step and not adapter.in_symbolic_scope():
+        if self.worker.is_open and not is_in_step and not layer_adapter.in_symbolic_scope():
             raise outside_of_run(f"an update by the optimizer {optimizer.name!r}")
 
 

@@ -12,7 +12,7 @@ import tensorflow as tf
 
 import tf_syncdist
 from tf_syncdist.errors import SyncDistError
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import graph_adapter
 
 _HIDDEN_PACKAGES = ("tf_syncdist", "contextlib")
 _PACKAGE_PATH = os.path.dirname(tf_syncdist.__file__) + os.sep
@@ -31,7 +31,7 @@ def filter_frames(function: Callable) -> Callable:
             if not keras.config.is_traceback_filtering_enabled():
                 raise
             if isinstance(error, tf.errors.OpError):
-                adapter.set_message(error, _QUOTED_FRAME.sub("", error.message))
+                graph_adapter.set_message(error, _QUOTED_FRAME.sub("", error.message))
             error.__traceback__ = _without_own_frames(error)
             raise error  # For all frames, call `keras.config.disable_traceback_filtering()`.
 

@@ -12,7 +12,7 @@ from typing import Any
 import keras
 
 from tf_syncdist.step.step_tracing import StepTracer
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import graph_adapter
 
 
 class AfterUpdate:
@@ -44,7 +44,7 @@ class AfterUpdate:
             raise AttributeError(name)
         return getattr(self.__wrapped__, name)
 
-    @adapter.own_code
+    @graph_adapter.own_code
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         if self._may_have_pending_update:
             for variable in self._model.variables:

@@ -14,7 +14,7 @@ import keras
 
 from tf_syncdist.data.batches.rows import Part, shapes_in
 from tf_syncdist.data.call_input import CallInput
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import input_adapter, variable_adapter
 from tf_syncdist.tf_internals.replacing import replaced_here
 
 TRAINING_METHODS = ("fit", "train_on_batch")
@@ -64,13 +64,13 @@ class KerasCall(CallInput):
                 self.first_shapes = max(map(shapes_in, batches), key=_num_examples)
             return original(batches)
 
-        with replaced_here(adapter.DATA_ADAPTER_UTILS, adapter.SPEC_OF_BATCHES, record):
+        with replaced_here(input_adapter.DATA_ADAPTER_UTILS, input_adapter.SPEC_OF_BATCHES, record):
             yield
 
     def record_failure(self, batch: Any) -> None:
         """Records the batch of a step that has raised, which may be shorter than the others."""
         if isinstance(batch, Part) and batch.extent is not None:
-            self.failed_batch_size = adapter.select_replica(0, batch.extent).shape[0]
+            self.failed_batch_size = variable_adapter.select_replica(0, batch.extent).shape[0]
 
     @property
     def trains(self) -> bool:

@@ -14,7 +14,7 @@ from typing import Any
 import keras
 
 from tf_syncdist.keras_hooks import keras_call
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import graph_adapter
 
 
 def model_class() -> type | None:
@@ -30,7 +30,7 @@ def check(fn: Callable[..., Any]) -> None:
 
     Each worker would train such a model on its own, or evaluate it on a share of the data.
     """
-    if adapter.is_legacy(fn) and keras_call.current() is None:
+    if graph_adapter.is_legacy(fn) and keras_call.current() is None:
         raise ValueError(
             "Multi-worker training of a legacy Keras model requires SyncReplicasStrategy, and "
             "`tf_keras` must be imported before `with strategy.scope():`. Received: a legacy Keras "

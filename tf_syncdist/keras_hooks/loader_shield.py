@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from tf_syncdist.cluster.loaders.signal_shield import ShieldedProcess, shielded
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import input_adapter
 
 
 @contextlib.contextmanager
@@ -22,7 +22,10 @@ def shielding_loaders(defers_sigterm: bool) -> Iterator[None]:
     if not defers_sigterm:
         yield
         return
-    with _wrapped(adapter.PY_DATASETS, adapter.POOL_CLASS, _pool_class), _torch_wrapped(_iterate):
+    with (
+        _wrapped(input_adapter.PY_DATASETS, input_adapter.POOL_CLASS, _pool_class),
+        _torch_wrapped(_iterate),
+    ):
         yield
 
 

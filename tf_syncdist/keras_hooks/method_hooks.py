@@ -25,7 +25,13 @@ from tf_syncdist.keras_hooks.inference_functions import AfterUpdate
 from tf_syncdist.keras_hooks.keras_call import TRAINING_METHODS, KerasCall
 from tf_syncdist.step import custom_optimizers, scaled_updates
 from tf_syncdist.step.update import accumulating
-from tf_syncdist.tf_internals import adapter, epoch_iterators
+from tf_syncdist.tf_internals import (
+    epoch_iterators,
+    graph_adapter,
+    layer_adapter,
+    optimizer_adapter,
+    saving_adapter,
+)
 from tf_syncdist.tf_internals.known_code.keras_code import overridden_methods
 from tf_syncdist.tf_internals.known_code.stock_optimizers import may_read_local_gradients
 from tf_syncdist.tf_internals.number_variables import LOOP_ADVICE, MirroredNumber
@@ -88,7 +94,7 @@ def call_method(method: str, original: Callable, model: Any, /, *args: Any, **kw
                 return _pass_on(original, bound, 1 + len(args))
             wants_dict, bound.arguments["return_dict"] = bound.arguments.get("return_dict"), True
             logs = hooks.batch_logs(model, _pass_on(original, bound, 1 + len(args)))
-            return logs if wants_dict else getattr(model, adapter.LOGS_IN_ORDER)(logs)
+            return logs if wants_dict else getattr(model, layer_adapter.LOGS_IN_ORDER)(logs)
     finally:
         _in_wrapper.reset(token)
 
@@ -241,7 +247,7 @@ def swap_exactly(_: FitHooks, original: Callable, callback: Any, optimizer: Any)
 
     It uses the swap that Keras uses with other backends.
     """
-    adapter.swap_exactly(original, callback, optimizer)
+    saving_adapter.swap_exactly(original, callback, optimizer)
 
 
 def shuffle_arrays(original: Callable, data_adapter: Any, tensor: tf.Tensor) -> tf.Tensor:
@@ -268,21 +274,21 @@ def apply(
         return original(optimizer, given, variables, **kwargs)
 
 
-@adapter.own_code
+@graph_adapter.own_code
 def _for_custom_hooks(
     optimizer: keras.optimizers.Optimizer, gradients: list, variables: list | None
 ) -> contextlib.AbstractContextManager[list]:
     """Returns a context that yields the gradients, all-reduced if the optimizer needs that."""
-    hooks = hooks_of(adapter.strategy_of(optimizer))
+    hooks = hooks_of(optimizer_adapter.strategy_of(optimizer))
     if hooks is None or not may_read_local_gradients(optimizer):
         return contextlib.nullcontext(gradients)
-    variables = variables or adapter.trained_by(optimizer)
+    variables = variables or optimizer_adapter.trained_by(optimizer)
     if len(variables) != len(gradients):
         return contextlib.nullcontext(gradients)  # Keras reports the mistake.
     return custom_optimizers.applying(hooks.tracer, optimizer, gradients, variables)
 
 
-@adapter.own_code
+@graph_adapter.own_code
 def apply_scaled(
     original: Callable,
     optimizer: keras.optimizers.LossScaleOptimizer,
@@ -291,7 +297,7 @@ def apply_scaled(
     trainable_variables: Any = None,
 ) -> Any:
     """Patches `LossScaleOptimizer.apply`, so that the all-reduce can precede its overflow check."""
-    hooks = hooks_of(adapter.strategy_of(optimizer))
+    hooks = hooks_of(optimizer_adapter.strategy_of(optimizer))
     if hooks is None:
         return original(optimizer, grads, trainable_variables)
     if hooks.tracer.site is not None:
@@ -308,11 +314,11 @@ def apply_scaled(
         return original(optimizer, given, variables)
 
 
-@adapter.own_code
+@graph_adapter.own_code
 def _begin_update(
     optimizer: keras.optimizers.Optimizer, gradients: list, variables: list | None
 ) -> list:
-    strategy = adapter.strategy_of(optimizer)
+    strategy = optimizer_adapter.strategy_of(optimizer)
     hooks = hooks_of(strategy)
     if hooks is None:
         check_scope(strategy, f"the optimizer {optimizer.name!r}", always=False)
@@ -320,7 +326,7 @@ def _begin_update(
         return gradients
     hooks.check_update(optimizer, variables or ())
     if variables is None and optimizer.built:
-        variables = adapter.trained_by(optimizer)
+        variables = optimizer_adapter.trained_by(optimizer)
     return hooks.tracer.updates.begin(optimizer, gradients, variables or ())
 
 
@@ -331,7 +337,7 @@ def _check_variables_are_local(
     if tf.distribute.has_strategy():
         return
     if variables is None and optimizer.built:
-        variables = adapter.trained_by(optimizer)
+        variables = optimizer_adapter.trained_by(optimizer)
     values = (v.value if isinstance(v, keras.Variable) else v for v in variables or ())
     if any(isinstance(value, MirroredNumber) for value in values):
         raise ValueError(
@@ -347,10 +353,10 @@ def reset_default_graph(original: Callable, graphs: Any) -> None:
         original(graphs)
 
 
-@adapter.own_code
+@graph_adapter.own_code
 def clip(original: Callable, optimizer: keras.optimizers.Optimizer, /, grads: Any) -> Any:
     """Patches an optimizer to skip per-replica clipping if clipping follows the all-reduce."""
-    hooks = hooks_of(adapter.strategy_of(optimizer))
+    hooks = hooks_of(optimizer_adapter.strategy_of(optimizer))
     is_postponed = hooks is not None and hooks.tracer.updates.clips_later(optimizer)
     return grads if is_postponed else original(optimizer, grads)
 

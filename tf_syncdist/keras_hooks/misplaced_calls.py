@@ -9,7 +9,7 @@ import tensorflow as tf
 
 from tf_syncdist.errors import CollectiveError
 from tf_syncdist.keras_hooks.method_hooks import multi_worker_strategies
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import graph_adapter
 
 STARTUP_SETTINGS = (
     (tf.config, "set_visible_devices"),
@@ -37,7 +37,7 @@ def configure(original: Callable, /, *args: Any, **kwargs: Any) -> Any:
         ) from None
 
 
-@adapter.own_code
+@graph_adapter.own_code
 def all_reduce(original: Callable, /, *args: Any, **kwargs: Any) -> Any:
     """Rejects an all-reduce in the default replica context, which covers no other worker."""
     is_in_job = any(strategy.is_open for strategy in multi_worker_strategies)

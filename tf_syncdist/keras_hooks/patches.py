@@ -61,7 +61,15 @@ from tf_syncdist.keras_hooks import (
 from tf_syncdist.keras_hooks.fit_callbacks import StopTraining
 from tf_syncdist.loss_weighting import loss_hooks
 from tf_syncdist.step import batch_statistics
-from tf_syncdist.tf_internals import adapter, epoch_iterators, number_variables
+from tf_syncdist.tf_internals import (
+    epoch_iterators,
+    graph_adapter,
+    input_adapter,
+    layer_adapter,
+    number_variables,
+    optimizer_adapter,
+    saving_adapter,
+)
 from tf_syncdist.tf_internals.datasets import eager_seeds, resources
 from tf_syncdist.tf_internals.patching import Patch
 from tf_syncdist.worker.metrics import means
@@ -118,12 +126,12 @@ PATCHES = [
             "Several workers may save to one path, and none may read a half-written file.",
         )
         for owner, name, replacement in (
-            (adapter.SAVING_LIB, "save_model", method_hooks.save),
-            (adapter.SAVING_LIB, "save_weights_only", method_hooks.save),
-            (adapter.H5_FORMAT, "save_model_to_hdf5", method_hooks.save),
+            (saving_adapter.SAVING_LIB, "save_model", method_hooks.save),
+            (saving_adapter.SAVING_LIB, "save_weights_only", method_hooks.save),
+            (saving_adapter.H5_FORMAT, "save_model_to_hdf5", method_hooks.save),
             (keras.Model, "export", method_hooks.export),
-            (adapter.SAVED_MODEL, "save_and_return_nodes", writers.saved_model),
-            (adapter.TrackableSaver, "save", writers.checkpoint),
+            (saving_adapter.SAVED_MODEL, "save_and_return_nodes", writers.saved_model),
+            (saving_adapter.TrackableSaver, "save", writers.checkpoint),
         )
     ),
     *(
@@ -135,8 +143,8 @@ PATCHES = [
         )
         for owner, name, replacement in (
             (keras.Model, "load_weights", method_hooks.load_weights),
-            (adapter.SAVING_LIB, "load_model", method_hooks.load_model),
-            (adapter.H5_FORMAT, "load_model_from_hdf5", method_hooks.load_model),
+            (saving_adapter.SAVING_LIB, "load_model", method_hooks.load_model),
+            (saving_adapter.H5_FORMAT, "load_model_from_hdf5", method_hooks.load_model),
         )
     ),
     Patch(
@@ -158,32 +166,32 @@ PATCHES = [
     ),
     Patch(
         keras.Model,
-        adapter.BUILD,
+        layer_adapter.BUILD,
         method_hooks.build,
         "Under a strategy, Keras reads a first batch, discards it, and calls the model with it.",
     ),
     Patch(
         keras.Model,
-        adapter.METRICS_OR_LOGS,
+        layer_adapter.METRICS_OR_LOGS,
         method_hooks.final_logs,
         "The logs of an epoch, and those of a divided validation, have to cover all workers.",
     ),
     Patch(
-        adapter.EpochIterator,
+        input_adapter.EpochIterator,
         "__init__",
         epoch_iterators.count_batches,
         "Keras takes the length of an epoch from the program's dataset, not the distributed one. "
         "Under `OneDeviceStrategy`, it uses an iterator that can crash a worker.",
     ),
     Patch(
-        adapter.DefaultGraphStack,
+        graph_adapter.DefaultGraphStack,
         "reset",
         method_hooks.reset_default_graph,
         "`clear_session` replaces the default graph, in which TensorFlow keeps the open scopes.",
     ),
     Patch(
         keras.callbacks.SwapEMAWeights,
-        adapter.SWAP,
+        saving_adapter.SWAP,
         method_hooks.swap_exactly,
         "It swaps by additions, which round, so a worker that has it alone would diverge.",
     ),
@@ -201,24 +209,24 @@ PATCHES = [
     ),
     Patch(
         _Optimizer,
-        adapter.CLIP,
+        optimizer_adapter.CLIP,
         method_hooks.clip,
         "Keras clips each replica's gradients, where one process clips those of the whole batch.",
     ),
     Patch(
-        adapter.LOSSES,
-        adapter.SCALE_LOSS,
+        layer_adapter.LOSSES,
+        layer_adapter.SCALE_LOSS,
         loss_hooks.leave_unscaled,
         "Keras divides a loss by the number of replicas, although their parts may be unequal.",
     ),
     Patch(
-        adapter.LOSSES,
-        adapter.UNSCALE_LOSS,
+        layer_adapter.LOSSES,
+        layer_adapter.UNSCALE_LOSS,
         loss_hooks.logged_loss,
         "Keras undoes that division for its logs.",
     ),
     Patch(
-        adapter.COMPILED_LOSSES,
+        layer_adapter.COMPILED_LOSSES,
         "__call__",
         loss_hooks.call_compiled_losses,
         "A loss that compares examples needs the rows of all workers.",
@@ -237,7 +245,7 @@ PATCHES = [
     ),
     Patch(
         keras.layers.BatchNormalization,
-        adapter.MOMENTS,
+        layer_adapter.MOMENTS,
         batch_statistics.moments,
         "Each replica would silently normalize by the statistics of its own examples.",
     ),
@@ -257,7 +265,7 @@ PATCHES = [
         "A replica's value counts by its share of the batch.",
     ),
     Patch(
-        adapter.IO_UTILS,
+        saving_adapter.IO_UTILS,
         "ask_to_proceed_with_overwrite",
         writers.may_overwrite,
         "With `overwrite=False`, a worker would ask about the file that another has just saved.",
@@ -278,10 +286,10 @@ PATCHES = [
         for owner, name in misplaced_calls.STARTUP_SETTINGS
     ),
 ]
-if hasattr(adapter.ArrayDataAdapter, "_tf_shuffle"):
+if hasattr(input_adapter.ArrayDataAdapter, "_tf_shuffle"):
     PATCHES.append(
         Patch(
-            adapter.ArrayDataAdapter,
+            input_adapter.ArrayDataAdapter,
             "_tf_shuffle",
             method_hooks.shuffle_arrays,
             "Keras 3.16.0 shuffles arrays with the same seed in every epoch.",

@@ -23,7 +23,7 @@ from tf_syncdist.data.order.input_order import StoredOrder
 from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.keras_hooks.script_checks import training_settings
 from tf_syncdist.keras_hooks.shared_files import each_callback
-from tf_syncdist.tf_internals import adapter, epoch_iterators, variables
+from tf_syncdist.tf_internals import epoch_iterators, input_adapter, optimizer_adapter, variables
 from tf_syncdist.worker.fit_lifecycle import Fit
 from tf_syncdist.worker.membership import say
 
@@ -84,14 +84,14 @@ class TrainedModel:
         indices = {id(variable): index for index, variable in enumerate(model.variables)}
         for name, optimizer in variables.optimizers_of(model).items():
             if optimizer is not model.optimizer and optimizer.built:
-                trained = [id(variable) for variable in adapter.trained_by(optimizer)]
+                trained = [id(variable) for variable in optimizer_adapter.trained_by(optimizer)]
                 if indices.keys() >= set(trained):
                     found[name] = [indices[key] for key in trained]
         return found
 
     def optimized_variables(self) -> list[Any]:
         built = [one for one in variables.optimizers_of(self._model).values() if one.built]
-        return [v for one in built for v in (*one.variables, *adapter.trained_by(one))]
+        return [v for one in built for v in (*one.variables, *optimizer_adapter.trained_by(one))]
 
     def metric_variables(self) -> list[Any]:
         return list(self._model.metrics_variables)
@@ -356,7 +356,10 @@ def _describe(model: keras.Model) -> str:
 def _settings_of(call: KerasCall) -> dict[str, int | None]:
     batch_size, batches = call.batch_size, None
     if isinstance(call.data, tf.data.Dataset):
-        batch_size, batches = adapter.static_batch_size(call.data), int(call.data.cardinality())
+        batch_size, batches = (
+            input_adapter.static_batch_size(call.data),
+            int(call.data.cardinality()),
+        )
     steps = call.arguments.get("steps_per_epoch")
     if isinstance(call.data, keras.utils.PyDataset):
         steps = steps or call.data.num_batches

@@ -29,7 +29,7 @@ from tf_syncdist.errors import (
 from tf_syncdist.hashing import stable_hash
 from tf_syncdist.keras_hooks.script_checks import time_stamps
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import overriding, saving_adapter
 from tf_syncdist.transport.collectives.description import Collective, Yields
 from tf_syncdist.transport.session.session import Session
 from tf_syncdist.worker.fit_lifecycle import Fit
@@ -277,7 +277,7 @@ def _after_each_write(
 ) -> contextlib.AbstractContextManager:
     """Returns a context in which `then` is called after a callback has updated its file."""
     methods = (
-        (keras.callbacks.ModelCheckpoint, adapter.SAVE_CHECKPOINT),
+        (keras.callbacks.ModelCheckpoint, saving_adapter.SAVE_CHECKPOINT),
         (keras.callbacks.CSVLogger, "on_epoch_end"),
     )
     name = next((name for kind, name in methods if isinstance(callback, kind)), None)
@@ -289,7 +289,7 @@ def _after_each_write(
         write(*args, **kwargs)
         then()
 
-    return adapter.changed(callback, {name: write_then})
+    return overriding.changed(callback, {name: write_then})
 
 
 @contextlib.contextmanager
@@ -303,10 +303,12 @@ def guarding_checkpoints(callbacks: Any, may_save: Callable[[bool], bool]) -> It
     savers = (keras.callbacks.ModelCheckpoint, keras.callbacks.BackupAndRestore)
     with contextlib.ExitStack() as stack:
         for callback in each_callback(callbacks):
-            save = getattr(callback, adapter.SAVE_CHECKPOINT, None)
+            save = getattr(callback, saving_adapter.SAVE_CHECKPOINT, None)
             if isinstance(callback, savers) and save is not None:
                 instead = functools.partial(guarded, save, callback.save_freq == "epoch")
-                stack.enter_context(adapter.changed(callback, {adapter.SAVE_CHECKPOINT: instead}))
+                stack.enter_context(
+                    overriding.changed(callback, {saving_adapter.SAVE_CHECKPOINT: instead})
+                )
         yield
 
 
@@ -317,8 +319,8 @@ def _left_out(quiet: list[keras.callbacks.Callback], callbacks: Any) -> Iterator
         for callback in quiet:
             instead: dict[str, Any] = {}
             if isinstance(callback, keras.callbacks.ModelCheckpoint):
-                decide = functools.partial(adapter.decide_without_saving, callback)
-                instead = {adapter.SAVE_CHECKPOINT: decide}
+                decide = functools.partial(saving_adapter.decide_without_saving, callback)
+                instead = {saving_adapter.SAVE_CHECKPOINT: decide}
             elif isinstance(callback, keras.callbacks.BackupAndRestore):
                 instead = {"save_freq": sys.maxsize, "delete_checkpoint": False}
             elif isinstance(callback, keras.callbacks.CSVLogger):
@@ -329,7 +331,7 @@ def _left_out(quiet: list[keras.callbacks.Callback], callbacks: Any) -> Iterator
                 )
                 folder = stack.enter_context(scratch)
                 instead = _opens(callback, "set_model", log_dir=folder)
-            stack.enter_context(adapter.changed(callback, instead))
+            stack.enter_context(overriding.changed(callback, instead))
             if isinstance(callbacks, keras.callbacks.CallbackList):
                 # Keras has told it of the model already, and it has chosen its files by that.
                 callback.set_model(callback.model)
@@ -341,7 +343,7 @@ def _opens(callback: keras.callbacks.Callback, method: str, **elsewhere: str) ->
     original = getattr(callback, method)
 
     def call(*args: Any, **kwargs: Any) -> None:
-        with adapter.changed(callback, elsewhere):
+        with overriding.changed(callback, elsewhere):
             original(*args, **kwargs)
 
     return {method: call}

@@ -7,7 +7,7 @@ from typing import Any
 import keras
 import tensorflow as tf
 
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import layer_adapter
 from tf_syncdist.tf_internals.known_code import keras_code
 
 # Layers of Keras that run code of the program, or that reduce over the batch.
@@ -52,7 +52,7 @@ def _rank(value: Any) -> int:
 
 def is_builtin(layer: keras.Layer) -> bool:
     """Returns whether a layer and its sublayers are stock Keras, per-example, and add no loss."""
-    return all(map(_is_builtin_itself, adapter.all_layers(layer)))
+    return all(map(_is_builtin_itself, layer_adapter.all_layers(layer)))
 
 
 def is_known_to_mix(layer: keras.Layer) -> bool:

@@ -10,7 +10,7 @@ from typing import Any
 
 import tensorflow as tf
 
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import graph_adapter
 from tf_syncdist.tf_internals.replacing import replaced_here
 
 # Takes a function that computes a Jacobian, its target and its sources, and whether it is batched.
@@ -19,8 +19,8 @@ JacobianHook = Callable[[Callable[[], Any], tf.Tensor, Any, bool], Any]
 
 def is_update(tape: tf.GradientTape, sources: Any) -> bool:
     """Returns whether a `tape.gradient` call is for a weight update, not for a term of a loss."""
-    is_outermost = not adapter.is_watched_by_another(tape)
-    return _are_variables(sources) and is_outermost and not adapter.is_mapping()
+    is_outermost = not graph_adapter.is_watched_by_another(tape)
+    return _are_variables(sources) and is_outermost and not graph_adapter.is_mapping()
 
 
 def is_per_example(sources: Any) -> bool:
@@ -28,7 +28,7 @@ def is_per_example(sources: Any) -> bool:
 
     Replicas have different numbers of examples, so such a call must not communicate.
     """
-    return _are_variables(sources) and adapter.is_mapping()
+    return _are_variables(sources) and graph_adapter.is_mapping()
 
 
 @contextlib.contextmanager

@@ -14,7 +14,7 @@ from tf_syncdist.loss_weighting import doubts, probe
 from tf_syncdist.loss_weighting.replica_count import counting
 from tf_syncdist.loss_weighting.replica_weighting import ReplicaWeighting, current_scale
 from tf_syncdist.loss_weighting.whole_batch import gather_with_masks
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import graph_adapter, layer_adapter, overriding
 from tf_syncdist.tf_internals.datasets import composite_inputs
 from tf_syncdist.tf_internals.known_code import stock_steps
 from tf_syncdist.tf_internals.replacing import replaced_here
@@ -33,7 +33,7 @@ def call_compiled_losses(original: Callable, loss: Any, /, *args: Any, **kwargs:
         args, kwargs = _global_arguments(scale, args, kwargs)
     # Keras weights the log of each loss by the static batch size, which the plan may have hidden.
     weight = scale.part_of_static_size() if isinstance(scale, ReplicaWeighting) else None
-    with adapter.changed(scale, {"default_weight": weight}):
+    with overriding.changed(scale, {"default_weight": weight}):
         return original(loss, *args, **kwargs)
 
 
@@ -51,11 +51,11 @@ def _global_arguments(scale: Any, args: tuple, kwargs: dict) -> tuple[tuple, dic
     return tf.nest.pack_sequence_as((args, kwargs), flat)
 
 
-@adapter.own_code
+@graph_adapter.own_code
 def add_loss(original: Callable, layer: keras.Layer, /, loss: Any) -> None:
     """Replaces `Layer.add_loss`, to record which layers add a loss during a step."""
     if current_scale() is not None:
-        adapter.with_losses.add(layer)
+        layer_adapter.with_losses.add(layer)
     original(layer, loss)
 
 
@@ -77,7 +77,7 @@ def logged_loss(original: Callable, value: Any) -> Any:
     return tf.reduce_mean(value) if isinstance(value, tf.Tensor) and value.shape.rank else value
 
 
-@adapter.own_code
+@graph_adapter.own_code
 def gradient(
     original: Callable,
     tape: tf.GradientTape,
@@ -98,9 +98,9 @@ def with_plan(tracer: Any, step: Any) -> Callable:
     """Wraps a replica's step to apply the loss corrections that match single-process training."""
     if tracer.replica_weighting is None:
         return step
-    function = step.python_function if adapter.is_tf_function(step) else step
+    function = step.python_function if graph_adapter.is_tf_function(step) else step
 
-    @adapter.own_code
+    @graph_adapter.own_code
     def call(*args: Any, **kwargs: Any) -> Any:
         scale = tracer.replica_weighting.for_replica()
         if scale.unknown_size:
@@ -121,13 +121,15 @@ def with_plan(tracer: Any, step: Any) -> Callable:
                 stack.enter_context(tracer.context.changed(piece=tf.constant(0)))
             if scale.replicas > 1:
                 call_function = functools.partial(_call_function, scale)
-                stack.enter_context(replaced_here(adapter.FUNCTION, "__call__", call_function))
+                stack.enter_context(
+                    replaced_here(graph_adapter.FUNCTION, "__call__", call_function)
+                )
             if scale.unknown_size and scale.unknown_size.is_for_all_sizes:
                 stack.enter_context(stock_steps.requiring_static_dimensions())
             stack.enter_context(scale.applying_plan())
             return tf.nest.map_structure(scale.returned, function(*args, **kwargs))
 
-    return call if function is step else adapter.with_python_function(step, call)
+    return call if function is step else graph_adapter.with_python_function(step, call)
 
 
 def with_unknown_batch_size(batch: Any) -> Any:
@@ -148,7 +150,7 @@ def _call_function(
 ) -> Any:
     """Calls a `tf.function`, retracing it if it has captured another step's batch fraction."""
     if function in _step_specific:
-        function = adapter.with_python_function(function, function.python_function)
+        function = graph_adapter.with_python_function(function, function.python_function)
     uses = scale.uses
     result = original(function, *args, **kwargs)
     if scale.uses > uses:

@@ -20,7 +20,7 @@ from tf_syncdist.loss_weighting.analysis.step_trace import StepTrace
 from tf_syncdist.loss_weighting.analysis.values import Doubt, Obstacle
 from tf_syncdist.loss_weighting.analysis.varying_constants import VaryingConstants
 from tf_syncdist.loss_weighting.probe import NeedsRecording, StepProbe, TooLargeToGather
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import layer_adapter, variable_adapter
 from tf_syncdist.tf_internals.graph_analysis.log_formulas import LogSources, sources_of
 from tf_syncdist.tf_internals.known_code import stock_steps
 from tf_syncdist.tf_internals.variables import optimizers_of
@@ -306,7 +306,7 @@ class _Planner:
         has_own_logs |= type(model).compute_metrics is not keras.Model.compute_metrics
         if probe is None or self.kind != "train" or not has_own_logs:
             return LogSources()
-        metrics = list(filter(adapter.is_sync_on_read, self.tracer.registry.alive()))
+        metrics = list(filter(variable_adapter.is_sync_on_read, self.tracer.registry.alive()))
         return sources_of(probe.logs, probe.trace.graph, metrics)
 
     @property
@@ -322,7 +322,10 @@ class _Planner:
         It squares the gradient of each lookup, as other optimizers do. But it updates the whole
         table anyway, so gathering the lookups costs little in comparison.
         """
-        optimizers, layers = optimizers_of(self.model).values(), adapter.all_layers(self.model)
+        optimizers, layers = (
+            optimizers_of(self.model).values(),
+            layer_adapter.all_layers(self.model),
+        )
         return (
             self.kind == "train"
             and self._may_all_reduce
@@ -335,13 +338,15 @@ class _Planner:
 
     def _variable_kinds(self) -> VariableKinds:
         def copies(variables: Iterable[tf.Variable]) -> set[int]:
-            return {id(copy) for variable in variables for copy in adapter.components(variable)}
+            return {
+                id(copy) for variable in variables for copy in variable_adapter.components(variable)
+            }
 
         known, optimizers = self.tracer.registry.alive(), optimizers_of(self.model).values()
         has_devices = len(self.tracer.strategy.extended.worker_devices) > 1
         return VariableKinds(
             common=copies(v.value for optimizer in optimizers for v in optimizer.variables),
-            metrics=copies(filter(adapter.is_sync_on_read, known)),
+            metrics=copies(filter(variable_adapter.is_sync_on_read, known)),
             mirrored=copies(known) if has_devices else None,
         )
 

@@ -11,7 +11,7 @@ import tensorflow as tf
 
 from tf_syncdist.loss_weighting import builtin_layers
 from tf_syncdist.loss_weighting.analysis.plan import StepPosition
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import graph_adapter, layer_adapter, overriding
 from tf_syncdist.tf_internals.replacing import replaced_here
 from tf_syncdist.tf_internals.replicas import current_tracer
 
@@ -45,7 +45,7 @@ class PositionCounter:
             return False
         # This package may make a trace of its own in between. Only the first trace builds layers.
         is_current = getattr(current_tracer(), "replica_weighting", None) is self._owner
-        return is_current and not adapter.in_symbolic_scope()
+        return is_current and not layer_adapter.in_symbolic_scope()
 
     @contextlib.contextmanager
     def suspended(self) -> Iterator[None]:
@@ -86,8 +86,8 @@ class PositionCounter:
         with contextlib.ExitStack() as stack:
             for owner, name, replacement in (
                 (keras.Layer, "__call__", call_layer or self._call_layer),
-                (adapter.CONDITIONS, "cond", self._call_condition),
-                (adapter.FUNCTION, "__call__", self._call_function),
+                (graph_adapter.CONDITIONS, "cond", self._call_condition),
+                (graph_adapter.FUNCTION, "__call__", self._call_function),
             ):
                 stack.enter_context(replaced_here(owner, name, replacement))
             for (module, name), of_examples in builtin_layers.PER_EXAMPLE_FUNCTIONS.items():
@@ -123,7 +123,7 @@ class PositionCounter:
         """Inlines a `tf.function`, whose cached trace would keep another step's corrections."""
         if not self.is_counting:
             return original(*args, **kwargs)
-        return adapter.call_in_place(original, *args, **kwargs)
+        return graph_adapter.call_in_place(original, *args, **kwargs)
 
     def _call_condition(
         self,
@@ -142,14 +142,14 @@ class PositionCounter:
         return original(pred, true_fn, false_fn, *args, **kwargs)
 
     def _as_branch(self, function: Callable, branch: tuple[int, bool]) -> Callable:
-        @adapter.own_code
+        @graph_adapter.own_code
         def call() -> Any:
             inner: dict[str, Any] = {
                 "_branches": (*self._branches, branch),
                 "_graph": _current_graph(),
                 "counts": collections.Counter(),
             }
-            with adapter.changed(self, inner):
+            with overriding.changed(self, inner):
                 return tf.nest.map_structure(_marked_as_result, function())
 
         return call
@@ -180,8 +180,8 @@ def with_rows_of(inputs: Any, outputs: Any) -> Any:
             return value
         copy = tf.compat.v1.placeholder_with_default(value, [None, *value.shape[1:]])
         # A cross-entropy uses the attached logits instead of the output itself.
-        for name, attached in adapter.attachments(value).items():
-            adapter.attach(copy, name, hidden(attached))
+        for name, attached in layer_adapter.attachments(value).items():
+            layer_adapter.attach(copy, name, hidden(attached))
         return copy
 
     return tf.nest.map_structure(hidden, outputs)
@@ -189,8 +189,8 @@ def with_rows_of(inputs: Any, outputs: Any) -> Any:
 
 def attached_like(original: tf.Tensor, copy: tf.Tensor) -> tf.Tensor:
     """Returns `copy` with the mask and the logits of `original`."""
-    for name, attached in adapter.attachments(original).items():
-        adapter.attach(copy, name, attached)
+    for name, attached in layer_adapter.attachments(original).items():
+        layer_adapter.attach(copy, name, attached)
     return copy
 
 

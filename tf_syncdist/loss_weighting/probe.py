@@ -13,7 +13,7 @@ from tf_syncdist.loss_weighting.analysis import step_trace
 from tf_syncdist.loss_weighting.analysis.plan import StepPosition
 from tf_syncdist.loss_weighting.analysis.values import Form, Obstacle, RowLayout, TensorValue
 from tf_syncdist.loss_weighting.replica_count import counting
-from tf_syncdist.tf_internals import adapter, op_hooks
+from tf_syncdist.tf_internals import graph_adapter, layer_adapter, op_hooks, overriding
 from tf_syncdist.tf_internals.datasets import composite_inputs
 from tf_syncdist.tf_internals.graph_analysis.log_formulas import flattened
 from tf_syncdist.tf_internals.known_code import stock_optimizers
@@ -78,7 +78,7 @@ class StepProbe:
         self.updates: list[tuple[Any, list]] = []
         self._skips_models, self._is_in_builtin = skips_models and not records, False
         self._is_in_backward = False
-        self.trace = step_trace.StepTrace(adapter.FuncGraph("loss_probe"))
+        self.trace = step_trace.StepTrace(graph_adapter.FuncGraph("loss_probe"))
         self.rows, self._replicas, self._replicas_in_update = rows, replicas, replicas_in_update
         with self.trace.graph.as_default():
             self._counter = positions.PositionCounter(self)
@@ -96,7 +96,7 @@ class StepProbe:
         has_text = any(tensor.dtype == tf.string for tensor in self.trace.batch)
         self._skips_models &= not (has_text or composite_inputs.has_composites(inputs))
         with (
-            adapter.recording_gradients() if self._records else contextlib.nullcontext(),
+            graph_adapter.recording_gradients() if self._records else contextlib.nullcontext(),
             replaced_here(tf.GradientTape, "watched_variables", self._watched_variables),
             self._counter.following(self._call_layer, self._declare_per_example),
             replaced_here(keras.Layer, "add_loss", self._add_loss),
@@ -141,7 +141,7 @@ class StepProbe:
                 lambda source: self._placeholder(source.shape, _dtype_of(source), mapped), sources
             )
         # An outer tape is visible only while tapes record.
-        with adapter.recording_gradients():
+        with graph_adapter.recording_gradients():
             is_update = derivatives.is_update(tape, sources)
         if not is_update:
             return tf.nest.map_structure(lambda s: self._inner_gradient(targets, s), sources)
@@ -200,10 +200,10 @@ class StepProbe:
         return op
 
     def _trace_custom_gradient(self, op: tf.Operation) -> None:
-        function = adapter.custom_gradient_of_script(op)
+        function = graph_adapter.custom_gradient_of_script(op)
         if function is None:
             return
-        with self.suspended(), adapter.changed(self, {"_is_in_backward": True}):
+        with self.suspended(), overriding.changed(self, {"_is_in_backward": True}):
             upstream = list(map(tf.identity, op.outputs))
             for output, gradient in zip(op.outputs, upstream, strict=True):
                 self.trace.declare(gradient, step_trace.UpstreamGradient(output))
@@ -243,7 +243,9 @@ class StepProbe:
     def _call_layer(self, original: Callable, layer: Any, /, *args: Any, **kwargs: Any) -> Any:
         inputs = [tensor for tensor, _ in _tensors_in((args, kwargs))]
         if not self._counter.is_counting:
-            may_skip = self._is_in_builtin and not (self._records or adapter.in_symbolic_scope())
+            may_skip = self._is_in_builtin and not (
+                self._records or layer_adapter.in_symbolic_scope()
+            )
             output = self._stand_in(layer, inputs, args, kwargs) if may_skip else None
             args = positions.with_rows_of_state(layer, args)
             return original(layer, *args, **kwargs) if output is None else output
@@ -251,9 +253,9 @@ class StepProbe:
         given = {id(tensor): tensor for tensor, _ in _with_attachments((args, kwargs))}
         is_builtin = builtin_layers.is_builtin(layer)
         if self.only_builds and isinstance(layer, keras.Function | keras.Sequential):
-            is_builtin |= all(each.built for each in adapter.all_layers(layer))
+            is_builtin |= all(each.built for each in layer_adapter.all_layers(layer))
         if is_builtin:
-            with self.suspended(), adapter.changed(self, {"_is_in_builtin": True}):
+            with self.suspended(), overriding.changed(self, {"_is_in_builtin": True}):
                 outputs = stand_ins.for_model(layer, inputs) if self._skips_models else None
                 self.has_skipped_models |= outputs is not None
                 if outputs is None:
@@ -342,7 +344,7 @@ def layer_keys(model: keras.Model) -> Callable[[keras.Layer], int | type]:
 
     A layer that does not belong to the model may be created anew in each, so its class stands in.
     """
-    owned = set(map(id, adapter.all_layers(model)))
+    owned = set(map(id, layer_adapter.all_layers(model)))
     return lambda layer: id(layer) if id(layer) in owned else type(layer)
 
 
@@ -388,4 +390,4 @@ def _with_attachments(outputs: Any) -> Iterator[tuple[tf.Tensor, bool]]:
     """Like `_tensors_in`, with the masks and logits that a loss can reach through the outputs."""
     for tensor, is_ragged in _tensors_in(outputs):
         yield tensor, is_ragged
-        yield from _tensors_in(adapter.attachments(tensor))
+        yield from _tensors_in(layer_adapter.attachments(tensor))

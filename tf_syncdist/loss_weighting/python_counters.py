@@ -14,7 +14,7 @@ from collections.abc import Hashable, Iterator
 import keras
 
 from tf_syncdist.loss_weighting.assigned_numbers import assigned_by
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import layer_adapter
 
 # For each model, the numbers whose first change by the analysis has stayed.
 _changed: weakref.WeakKeyDictionary[keras.Model, set[Hashable]] = weakref.WeakKeyDictionary()
@@ -45,7 +45,7 @@ def undoing_changes(model: keras.Model, is_eager: bool) -> Iterator[SideEffects]
     Yields:
         An object that is filled on exit.
     """
-    owners = [*adapter.all_layers(model), *keras.tree.flatten(model.loss)]
+    owners = [*layer_adapter.all_layers(model), *keras.tree.flatten(model.loss)]
     before = [(number, number.read()) for number in assigned_by(owners)]
     attributes = _numeric_attributes(model) if is_eager else []
     changed, effects = _changed.setdefault(model, set()), SideEffects()
@@ -71,7 +71,7 @@ def undoing_changes(model: keras.Model, is_eager: bool) -> Iterator[SideEffects]
 def _numeric_attributes(model: keras.Model) -> list[tuple[keras.Layer, str, float]]:
     return [
         (layer, name, value)
-        for layer in adapter.all_layers(model)
+        for layer in layer_adapter.all_layers(model)
         if layer.built
         for name, value in (vars(type(layer)) | vars(layer)).items()
         if type(value) in (int, float) and not name.startswith("__")

@@ -8,7 +8,7 @@ import contextlib
 from collections.abc import Callable
 from typing import Any
 
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import graph_adapter
 from tf_syncdist.tf_internals.replacing import replaced_here
 
 
@@ -56,4 +56,4 @@ def counting(replicas: Callable[[], int], original_count: int) -> contextlib.Abs
             value = float(value) * int(original_count) / int(replicas())
         return original(value, *args, **kwargs)
 
-    return replaced_here(adapter.CONVERSIONS, "convert", convert)
+    return replaced_here(graph_adapter.CONVERSIONS, "convert", convert)

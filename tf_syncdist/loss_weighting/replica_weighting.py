@@ -21,7 +21,7 @@ from tf_syncdist.loss_weighting.input_edits import InputEditor
 from tf_syncdist.loss_weighting.planning import StepPlan
 from tf_syncdist.loss_weighting.probe import is_float_scalar, is_sum
 from tf_syncdist.loss_weighting.weighting import times, with_gradient_times
-from tf_syncdist.tf_internals import adapter, op_hooks
+from tf_syncdist.tf_internals import graph_adapter, op_hooks
 from tf_syncdist.tf_internals.replacing import replaced_here
 from tf_syncdist.tf_internals.replicas import current_tracer
 
@@ -333,7 +333,7 @@ class ReplicaWeighting:
             totals = [self.counts.total_of(value) for value in values]
             if all(total is not None for total in totals):
                 return totals
-        if self.counts is not None or adapter.is_compiled():
+        if self.counts is not None or graph_adapter.is_compiled():
             current_tracer().report_doubt(doubts.COMPILED_ALL_REDUCE)
             return times(values, self._num_parts())
         with current_tracer().scaling(None):

@@ -9,7 +9,7 @@ from typing import Any
 import keras
 import tensorflow as tf
 
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import layer_adapter
 
 # The layers that take most of the time in a convolutional network. They create no masks.
 _SLOW_LAYERS = (
@@ -36,9 +36,12 @@ def for_model(model: keras.Layer, inputs: list[tf.Tensor]) -> Any:
     """
     outputs = getattr(model, "outputs", None) if isinstance(model, keras.Model) else None
     # A call would clear the losses that the program has added to the model.
-    if not outputs or not _can_skip(model, inputs) or model in adapter.with_losses:
+    if not outputs or not _can_skip(model, inputs) or model in layer_adapter.with_losses:
         return None
-    if any(adapter.MASK in adapter.attachments(output) or output.sparse for output in outputs):
+    if any(
+        layer_adapter.MASK in layer_adapter.attachments(output) or output.sparse
+        for output in outputs
+    ):
         return None
     if any(output.shape[:1] != (None,) or None in output.shape[1:] for output in outputs):
         return None
@@ -88,7 +91,7 @@ def for_transformer_layer(layer: keras.Layer, args: tuple, kwargs: dict) -> tf.T
     if not (_can_skip(layer, [given]) and given.shape.rank > 1 and given.dtype.is_floating):
         return None
     shape = _output_shape(layer, given.shape.as_list(), kwargs.get("training"))
-    if shape is None or layer in adapter.with_losses:
+    if shape is None or layer in layer_adapter.with_losses:
         return None
     return tf.compat.v1.placeholder(layer.compute_dtype, shape)
 
@@ -129,5 +132,5 @@ def _einsum_shape(layer: keras.layers.EinsumDense, shape: _Shape) -> _Shape | No
 
 
 def _can_skip(layer: keras.Layer, inputs: list[tf.Tensor]) -> bool:
-    has_masks = any(adapter.MASK in adapter.attachments(tensor) for tensor in inputs)
+    has_masks = any(layer_adapter.MASK in layer_adapter.attachments(tensor) for tensor in inputs)
     return layer.built and bool(inputs) and bool(inputs[0].shape.rank) and not has_masks

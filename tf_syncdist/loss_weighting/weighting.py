@@ -4,7 +4,7 @@ from typing import Any
 
 import tensorflow as tf
 
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import graph_adapter
 
 
 def times(values: Any, factor: Any) -> Any:
@@ -20,7 +20,7 @@ def times(values: Any, factor: Any) -> Any:
 def with_gradient_times(values: Any, factor: tf.Tensor) -> Any:
     """Returns the same values, but multiplies the gradients that flow through them."""
 
-    @adapter.custom_gradient
+    @graph_adapter.custom_gradient
     def identity(value: tf.Tensor) -> tuple:
         return tf.identity(value), lambda upstream: times(upstream, factor)
 

@@ -6,7 +6,7 @@ from typing import Any
 import tensorflow as tf
 
 from tf_syncdist.loss_weighting.all_gather import gather_rows
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import layer_adapter
 from tf_syncdist.tf_internals.replicas import current_tracer
 
 
@@ -40,7 +40,7 @@ def gather_with_masks(values: Any, is_explicit: bool) -> Any:
     `is_explicit` says whether the user's script asked for the all-gather.
     """
     tracer, context = current_tracer(), tf.distribute.get_replica_context()
-    if tracer is None or context is None or adapter.in_symbolic_scope():
+    if tracer is None or context is None or layer_adapter.in_symbolic_scope():
         return values
     if not tracer.capabilities.shares_batch:
         return values
@@ -48,13 +48,13 @@ def gather_with_masks(values: Any, is_explicit: bool) -> Any:
     attached = {
         (index, name): tensor
         for index, value in enumerate(flat)
-        for name, tensor in adapter.attachments(value).items()
+        for name, tensor in layer_adapter.attachments(value).items()
     }
     tensors = [*flat, *attached.values()]
     scale = tracer.replica_weighting
     results = _in_custom_loop(tensors) if scale is None else scale.gathered(tensors, is_explicit)
     for (index, name), tensor in zip(attached, results[len(flat) :], strict=True):
-        adapter.attach(results[index], name, tensor)
+        layer_adapter.attach(results[index], name, tensor)
     return tf.nest.pack_sequence_as(values, results[: len(flat)])
 
 

@@ -12,7 +12,7 @@ from tf_syncdist.step import table_rows
 from tf_syncdist.step.host_transfers import HostTransfers
 from tf_syncdist.step.runtime.controller import RunController
 from tf_syncdist.step.traced_step import TracedStep
-from tf_syncdist.tf_internals import adapter, op_types, subgraphs
+from tf_syncdist.tf_internals import graph_adapter, op_types, subgraphs
 from tf_syncdist.tf_internals.graph_analysis import graph_effects
 
 
@@ -153,7 +153,7 @@ class AllReduceOps:
         count = len(inputs)
         function = self.only_in_step(lambda arrays: send(arrays[:count]))
         if tf.executing_eagerly():
-            return adapter.call_python(function, inputs, likes)
+            return graph_adapter.call_python(function, inputs, likes)
         # All-reduces are numbered as they are executed, so all workers need the same order.
         previous = site.last_exchange
         is_first = previous is None and tf.compat.v1.get_default_graph() is site.root
@@ -163,7 +163,7 @@ class AllReduceOps:
             inputs = [*inputs, site.schedule]
 
         def call() -> list[tf.Tensor]:
-            return adapter.call_python(function, inputs, likes, graph_effects.EXCHANGE_NAME)
+            return graph_adapter.call_python(function, inputs, likes, graph_effects.EXCHANGE_NAME)
 
         with tf.control_dependencies([] if previous is None else previous.awaited()):
             results = self._transfers().from_host(call) if site.replaying and likes else call()

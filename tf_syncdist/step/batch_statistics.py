@@ -8,7 +8,7 @@ import keras
 import tensorflow as tf
 
 from tf_syncdist.loss_weighting import doubts
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import graph_adapter, layer_adapter
 from tf_syncdist.tf_internals.replicas import WorkerReplicaContext, current_tracer
 
 # Batch normalization learns badly from the statistics of fewer examples.
@@ -41,7 +41,7 @@ def has_local_layers(model: keras.Model) -> bool:
         isinstance(layer, keras.layers.BatchNormalization)
         and layer.trainable
         and not layer.synchronized
-        for layer in adapter.all_layers(model)
+        for layer in layer_adapter.all_layers(model)
     )
 
 
@@ -60,7 +60,7 @@ def doubt(why: str, why_not_synchronized: str = "") -> str:
     )
 
 
-@adapter.own_code
+@graph_adapter.own_code
 def moments(original: Callable, layer: Any, /, inputs: tf.Tensor, mask: Any) -> tuple:
     """Replaces the method by which `BatchNormalization` computes a batch's mean and variance."""
     tracer, context = current_tracer(), tf.distribute.get_replica_context()
@@ -90,7 +90,7 @@ def moments(original: Callable, layer: Any, /, inputs: tf.Tensor, mask: Any) -> 
 
 def _divides_batch(tracer: Any) -> bool:
     """Returns whether the step that is being traced or executed has only a part of its batch."""
-    if tracer.context.is_probe or adapter.in_symbolic_scope():
+    if tracer.context.is_probe or layer_adapter.in_symbolic_scope():
         return False
     if tracer.is_undivided or not tracer.capabilities.shares_batch:
         return False

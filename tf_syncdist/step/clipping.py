@@ -5,7 +5,7 @@ from typing import Any
 
 import tensorflow as tf
 
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import variable_adapter
 
 
 def clips(optimizer: Any) -> bool:
@@ -31,7 +31,7 @@ def clipped(optimizer: Any, gradients: Sequence[Any], devices: Sequence[str]) ->
 
 def _within(limit: float, gradients: Sequence[Any], devices: Sequence[str]) -> list[Any]:
     # All devices use the first one's norm, so that they cannot round differently.
-    squares = [_squares(adapter.select_replica(0, gradient)) for gradient in gradients]
+    squares = [_squares(variable_adapter.select_replica(0, gradient)) for gradient in gradients]
     norm = tf.cast(tf.sqrt(tf.add_n(squares)), tf.float32)
     factor = limit / tf.maximum(norm, limit)
     return [_map_copies(lambda c: c * tf.cast(factor, c.dtype), g, devices) for g in gradients]
@@ -43,8 +43,8 @@ def _map_copies(function: Callable, gradient: Any, devices: Sequence[str]) -> An
     results = []
     for replica, device in enumerate(devices):
         with tf.device(device):
-            results.append(function(adapter.select_replica(replica, gradient)))
-    return adapter.per_replica(results)
+            results.append(function(variable_adapter.select_replica(replica, gradient)))
+    return variable_adapter.per_replica(results)
 
 
 def _squares(gradient: tf.Tensor) -> tf.Tensor:

@@ -14,7 +14,7 @@ from tf_syncdist.propagation import variable_matching
 from tf_syncdist.step.runtime.divergence import VariableKey
 from tf_syncdist.step.runtime.variable_usage import VariableUsage
 from tf_syncdist.step.traced_step import TracedStep
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import optimizer_adapter
 from tf_syncdist.tf_internals import variables as vars_lib
 from tf_syncdist.tf_internals.variables import Spec, VariableRegistry, variables_of
 
@@ -183,7 +183,7 @@ class CommonState:
 
     def _record_use(self, traced_step: TracedStep, variables: Sequence[tf.Variable]) -> None:
         for optimizer in traced_step.all_optimizers:
-            self.name_by_path([*optimizer.variables, *adapter.trained_by(optimizer)])
+            self.name_by_path([*optimizer.variables, *optimizer_adapter.trained_by(optimizer)])
         for entry in map(self._entry, variables):
             if not self._is_in_open_section(entry):
                 entry.previous_use = entry.use

@@ -33,7 +33,7 @@ from tf_syncdist.step.packs import Packs
 from tf_syncdist.step.runtime.controller import RunController
 from tf_syncdist.step.runtime.step_machine import Mode
 from tf_syncdist.step.traced_updates import TracedUpdate
-from tf_syncdist.tf_internals import adapter, guarded_calls
+from tf_syncdist.tf_internals import graph_adapter, guarded_calls
 from tf_syncdist.tf_internals.devices import operation_threads
 from tf_syncdist.tf_internals.graph_analysis import graph_effects
 from tf_syncdist.tf_internals.guarded_calls import GuardedCalls
@@ -201,7 +201,7 @@ class DeferredUpdate:
             self._keep(settings, self._controller.all_reduces.stored(self.plan))
             return []
 
-        adapter.call_python(fetch, self._settings_of_step(learning_rate), [])
+        graph_adapter.call_python(fetch, self._settings_of_step(learning_rate), [])
 
     def _settings_of_step(self, learning_rate: tf.Tensor) -> list[tf.Tensor]:
         return [learning_rate, tf.convert_to_tensor(self._optimizer.iterations.value)]
@@ -304,13 +304,13 @@ class DeferredUpdate:
         def update_all() -> None:
             # As arguments, the sums would be copied, or cause empty transfers to a GPU.
             likes = [*self._settings, *(spec for _, packs, _ in buckets for spec in packs.specs)]
-            rate, step, *sums = adapter.call_python(take_results, [], likes)
+            rate, step, *sums = graph_adapter.call_python(take_results, [], likes)
             remaining = iter(sums)
             for _, packs, update in buckets:
                 arguments = [*itertools.islice(remaining, len(packs.specs)), rate, step]
-                adapter.call_with(update, arguments, update.captured_inputs)
+                graph_adapter.call_with(update, arguments, update.captured_inputs)
 
-        return adapter.never_inlined(update_all).get_concrete_function()
+        return graph_adapter.never_inlined(update_all).get_concrete_function()
 
     def _specs(self, tensors: Sequence[int]) -> list[TensorSpec]:
         return [self.plan.specs[t] for t in tensors]
@@ -346,7 +346,7 @@ class DeferredUpdate:
                 self._update.apply(gradients, learning_rate, tensors)
 
         key = tuple((t, self.plan.specs[t], self._dtypes[t], self._stay_sparse[t]) for t in tensors)
-        function = self._update.functions.setdefault(key, adapter.never_inlined(update))
+        function = self._update.functions.setdefault(key, graph_adapter.never_inlined(update))
         return function.get_concrete_function(packs.specs, *self._settings)
 
 
@@ -354,10 +354,10 @@ def _as_function(function: Callable[[], Any], likes: Sequence[tf.TensorSpec]) ->
     """Returns a concrete function that calls Python, and returns tensors on its caller's device."""
 
     def call() -> list[tf.Tensor]:
-        results = adapter.call_python(lambda: function() or [], [], likes)
+        results = graph_adapter.call_python(lambda: function() or [], [], likes)
         return results if likes else []
 
-    return adapter.never_inlined(call).get_concrete_function()
+    return graph_adapter.never_inlined(call).get_concrete_function()
 
 
 def _source(tensor: tf.Tensor) -> tf.Tensor:

@@ -11,7 +11,7 @@ from tf_syncdist.step.runtime.controller import RunController
 from tf_syncdist.step.runtime.step_machine import Mode
 from tf_syncdist.step.step_tracing import StepTracer
 from tf_syncdist.step.traced_step import TracedStep, TrainingFound, foreign_change
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import overriding, variable_adapter
 from tf_syncdist.tf_internals.graph_analysis import graph_effects
 from tf_syncdist.tf_internals.known_code.references import references_of
 from tf_syncdist.tf_internals.known_code.stock_steps import is_stock_step
@@ -79,9 +79,9 @@ class EagerSteps:
 
     def _find_variables(self, traced_step: TracedStep, roots: tuple) -> None:
         found, traced_step.optimizers = references_of(*roots)
-        copies = (c for v in (*found, *traced_step.hidden) for c in adapter.components(v))
+        copies = (c for v in (*found, *traced_step.hidden) for c in variable_adapter.components(v))
         variables = self._tracer.registry.containers(copies)
-        traced_step.variables = [c for v in variables for c in adapter.components(v)]
+        traced_step.variables = [c for v in variables for c in variable_adapter.components(v)]
         traced_step.used = set(map(id, variables))
         traced_step.synchronized = False
 
@@ -90,7 +90,7 @@ class EagerSteps:
         """Adds the variables that a step creates, and those that it uses through hidden paths."""
         existing = self._tracer.registry.alive()
         accessed: dict[int, tf.Variable] = {}
-        with adapter.changed(traced_step, {"accessed": accessed}):
+        with overriding.changed(traced_step, {"accessed": accessed}):
             yield
         if not traced_step.hidden and accessed.keys() <= traced_step.used:
             return
@@ -148,7 +148,7 @@ class EagerSteps:
         """
         probe = TracedStep(is_probe=True)
         self._tracer.ops.was_outside = False
-        copies = [c for v in self._tracer.registry.alive() for c in adapter.components(v)]
+        copies = [c for v in self._tracer.registry.alive() for c in variable_adapter.components(v)]
         with self._controller.up_to_date():
             before = [(c, c.read_value()) for c in copies]
         try:

@@ -15,7 +15,7 @@ from typing import Any
 import keras
 import tensorflow as tf
 
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import graph_adapter, optimizer_adapter, variable_adapter
 from tf_syncdist.tf_internals.devices import are_gpus, local_devices
 from tf_syncdist.tf_internals.known_code.stock_optimizers import stock_class
 
@@ -80,17 +80,17 @@ def _can_fuse(gradient: Any, variable: tf.Variable, min_elements: int) -> bool:
 
 
 def _update_function(kernel: _Kernel) -> Callable:
-    @adapter.own_code
+    @graph_adapter.own_code
     def apply(variable: tf.Variable, gradient: tf.Tensor, learning_rate: Any) -> Any:
-        adapter.mark_as_used(variable)
+        variable_adapter.mark_as_used(variable)
         return kernel(var=variable.handle, lr=_float(learning_rate), grad=gradient)
 
     return apply
 
 
 def _slot_handle(optimizer: Any, variable: tf.Variable, name: str) -> tf.Tensor:
-    slot = adapter.slot_of(optimizer, variable, name)
-    adapter.mark_as_used(slot)
+    slot = optimizer_adapter.slot_of(optimizer, variable, name)
+    variable_adapter.mark_as_used(slot)
     return slot.handle
 
 
@@ -170,7 +170,7 @@ def _rmsprop(optimizer: Any, slots: _Slots, **inputs: tf.Tensor) -> Any:
 
     def with_temporary_momentum() -> None:
         # The kernel needs a momentum slot, which Keras omits. It multiplies the content by zero.
-        kernel(mom=adapter.temporary_slot(inputs["grad"]), **inputs)
+        kernel(mom=variable_adapter.temporary_slot(inputs["grad"]), **inputs)
 
     return _as_one_operation(with_temporary_momentum)
 

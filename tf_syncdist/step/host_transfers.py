@@ -15,7 +15,7 @@ import tensorflow as tf
 
 from tf_syncdist.propagation.layer_groups import layer_groups
 from tf_syncdist.step.packs import Packs, packable_bytes
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import graph_adapter, variable_adapter
 
 _HOST = "/CPU:0"
 # To join a larger sum that lies in shared memory would cost more than a transfer of its own.
@@ -84,13 +84,13 @@ class HostTransfers:
             with tf.device(device):
                 each.append(emit())
         by_value = zip(*each, strict=True)
-        return [adapter.per_replica(c) if _is_dense(c[0]) else c[0] for c in by_value]
+        return [variable_adapter.per_replica(c) if _is_dense(c[0]) else c[0] for c in by_value]
 
     def from_host(self, emit: Callable[[], list[tf.Tensor]]) -> list[tf.Tensor]:
         """Wraps host operations in one GPU operation, which transfers nothing unless it runs."""
         if not self._is_needed:
             return emit()
-        function = adapter.never_inlined(emit).get_concrete_function()
+        function = graph_adapter.never_inlined(emit).get_concrete_function()
         with tf.device(self._device):
             return function()
 

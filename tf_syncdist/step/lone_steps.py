@@ -2,7 +2,7 @@
 
 import tensorflow as tf
 
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import graph_adapter
 
 
 class LoneSteps:
@@ -15,7 +15,7 @@ class LoneSteps:
 
     def emit_count(self) -> None:
         self._counter.assign_add(1, read_value=False)
-        if adapter.is_compiled():
+        if graph_adapter.is_compiled():
             return
         with tf.device("/CPU:0"):
             now = tf.timestamp()

@@ -17,7 +17,7 @@ from tf_syncdist.step.runtime.step_machine import Mode, Signal
 from tf_syncdist.step.step_tracing import StepTracer
 from tf_syncdist.step.traced_step import TracedStep
 from tf_syncdist.step.update import UpdateSequence
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import graph_adapter
 from tf_syncdist.transport.session.session import Session
 
 # Minimum recorded duration, because 0 marks a skipped microbatch.
@@ -227,9 +227,9 @@ class PartialTracer(StepTracer):
         give, take = self.controller.give_record, self.controller.take_record
         with tf.control_dependencies(None if tf.executing_eagerly() else values):
             like = tf.TensorSpec((self.strategy.num_workers, 2 + microbatches), tf.float64)
-            (record,) = adapter.call_python(lambda: give(microbatches), [], [like])
+            (record,) = graph_adapter.call_python(lambda: give(microbatches), [], [like])
         *sums, records = super().all_reduce(reduce_op, [*values, record])
-        (factor,) = adapter.call_python(take, [records], [tf.TensorSpec((), tf.float64)])
+        (factor,) = graph_adapter.call_python(take, [records], [tf.TensorSpec((), tf.float64)])
         return [s * tf.cast(factor, s.dtype) for s in sums]
 
     def _replay_exchange(

@@ -9,7 +9,7 @@ from typing import Any
 import tensorflow as tf
 
 from tf_syncdist.step import table_rows
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import optimizer_adapter, variable_adapter
 
 
 def order_writes_after(optimizer: Any, gradients: list) -> list:
@@ -19,7 +19,7 @@ def order_writes_after(optimizer: Any, gradients: list) -> list:
         return gradients
     with tf.control_dependencies(computed):
         # TensorFlow orders a variable's write after the reads that were traced before it.
-        for copy in adapter.components(adapter.step_counter_of(optimizer).value):
+        for copy in variable_adapter.components(optimizer_adapter.step_counter_of(optimizer).value):
             copy.read_value()
         if not optimizer.gradient_accumulation_steps:
             return gradients

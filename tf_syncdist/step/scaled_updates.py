@@ -16,7 +16,7 @@ import tensorflow as tf
 from tf_syncdist.propagation.layer_groups import MAX_UNDIVIDED_BYTES
 from tf_syncdist.step import clipping
 from tf_syncdist.step.step_tracing import StepTracer
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import optimizer_adapter
 from tf_syncdist.tf_internals.known_code.stock_optimizers import is_stock
 
 
@@ -27,7 +27,7 @@ def reducing_first(
     """Yields the gradients for a `LossScaleOptimizer`, all-reduced already if that is a gain."""
     inner, site = optimizer.inner_optimizer, tracer.site
     if variables is None:
-        variables = adapter.trained_by(inner) if inner.built else []
+        variables = optimizer_adapter.trained_by(inner) if inner.built else []
     if site is None or len(variables) != len(gradients) or not _applies(tracer, inner, variables):
         yield gradients
         return

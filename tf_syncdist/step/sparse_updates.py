@@ -12,7 +12,7 @@ import keras
 import tensorflow as tf
 
 from tf_syncdist.step import clipping, table_rows
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import optimizer_adapter, variable_adapter
 from tf_syncdist.tf_internals.known_code.stock_optimizers import is_stock, stock_class
 
 REPEATED_IDS = (
@@ -94,15 +94,15 @@ def _sgd(
 def _adagrad(
     optimizer: Any, variable: tf.Variable, gradient: tf.IndexedSlices, learning_rate: tf.Tensor
 ) -> tf.Tensor:
-    accumulator = adapter.slot_of(optimizer, variable, "accumulator")
+    accumulator = optimizer_adapter.slot_of(optimizer, variable, "accumulator")
     accumulated = _add_to_rows(accumulator, gradient.indices, tf.square(gradient.values))
     return learning_rate * gradient.values / tf.sqrt(accumulated + optimizer.epsilon)
 
 
 def _add_to_rows(variable: tf.Variable, indices: tf.Tensor, values: tf.Tensor) -> tf.Tensor:
     """Adds values to distinct rows of a variable, and returns the new rows."""
-    tables = adapter.components(variable)
-    adapter.mark_as_used(variable)
+    tables = variable_adapter.components(variable)
+    variable_adapter.mark_as_used(variable)
 
     # In one function, the operations stay together when an elastic step is split into stages.
     @tf.function(autograph=False)

@@ -22,7 +22,7 @@ from tf_syncdist.step.runtime.step_machine import Mode
 from tf_syncdist.step.step_tracing import StepTracer
 from tf_syncdist.step.traced_step import TracedStep
 from tf_syncdist.step.xla_shapes import XlaShapes
-from tf_syncdist.tf_internals import adapter, guarded_calls, op_types, subgraphs
+from tf_syncdist.tf_internals import graph_adapter, guarded_calls, op_types, subgraphs
 from tf_syncdist.tf_internals.graph_analysis import graph_effects
 
 _FLAG = tf.TensorSpec((), tf.bool)
@@ -81,7 +81,7 @@ def call_trace(traced: Any, schedule: tf.Tensor | int = 0, captured: Any = None)
     """Calls the trace of a replica function, whose only argument, if any, is the schedule."""
     (spec,), _ = traced.structured_input_signature
     arguments = [] if spec is None else [tf.convert_to_tensor(schedule)]
-    return adapter.call_with(traced, arguments, captured or traced.captured_inputs)
+    return graph_adapter.call_with(traced, arguments, captured or traced.captured_inputs)
 
 
 def _emit_decision(tracer: StepTracer, site: TracedStep, traced: Any, inputs: Any) -> _Decision:
@@ -111,14 +111,14 @@ def _emit_decision(tracer: StepTracer, site: TracedStep, traced: Any, inputs: An
     ready = [tracer.token.read_value(), *filter(tf.is_symbolic_tensor, given)]
     if (warm_up := site.warm_up) is not None:
         with tf.control_dependencies(ready):
-            (is_cold,) = adapter.call_python(
+            (is_cold,) = graph_adapter.call_python(
                 lambda: [np.array(controller.is_cold(site))], [], [_FLAG]
             )
         tf.cond(is_cold, warm_up, lambda: None)
         ready.append(subgraphs.latest(op_types.CONDITIONS))
     with tf.control_dependencies(ready):
         arguments = [*sizes, *shapes.tensors, *tracer.shares]
-        return _Decision(*adapter.call_python(begin, arguments, _Decision(), "begin_run"))
+        return _Decision(*graph_adapter.call_python(begin, arguments, _Decision(), "begin_run"))
 
 
 def _emit_finish(tracer: StepTracer, site: TracedStep, outputs: Any) -> None:
@@ -129,7 +129,7 @@ def _emit_finish(tracer: StepTracer, site: TracedStep, outputs: Any) -> None:
         return []
 
     tensors = list(filter(tf.is_tensor, tf.nest.flatten(outputs, expand_composites=True)))
-    with tf.control_dependencies([adapter.call_python(finish, tensors, [])]):
+    with tf.control_dependencies([graph_adapter.call_python(finish, tensors, [])]):
         tracer.token.assign_add(1, read_value=False)
         # The controller may have applied the update, or restored the variables from a peer.
         guarded_calls.barrier(variable.handle for variable in site.written or ())

@@ -15,7 +15,7 @@ from tf_syncdist.step.deferred_update_graph import DeferredUpdate
 from tf_syncdist.step.step_emission import call_trace, emit_step
 from tf_syncdist.step.step_tracing import StepTracer
 from tf_syncdist.step.traced_step import TracedStep
-from tf_syncdist.tf_internals import adapter, op_types, subgraphs
+from tf_syncdist.tf_internals import graph_adapter, op_types, subgraphs, variable_adapter
 from tf_syncdist.tf_internals.graph_analysis import graph_effects, update_rules
 from tf_syncdist.tf_internals.variables import is_local
 
@@ -130,7 +130,7 @@ def _writes_table(traced: Any) -> bool:
 
 
 def check_not_compiled() -> None:
-    if adapter.is_compiled():
+    if graph_adapter.is_compiled():
         raise ValueError(
             "A training function cannot be compiled as a whole, because communication between "
             "workers calls Python code, which XLA cannot compile. Received: a training function in "
@@ -143,7 +143,7 @@ def _called_alone(runs: StepTracer, traced: Any) -> Any:
     """Calls a function that is not a training step, after any deferred update."""
     if runs.capabilities.updates_at_once:
         return call_trace(traced)
-    if adapter.is_compiled():
+    if graph_adapter.is_compiled():
         # XLA cannot call Python to apply the update.
         for variable in runs.registry.containers(traced.graph.variables):
             runs.forbid_deferral(variable, "a function with jit_compile=True")
@@ -188,7 +188,7 @@ def _first_difference(
     inside = runs.registry.containers(site.variables)
     outside = [v for v in site.variables if not runs.registry.knows(v)]
     for variable in (*inside, *outside):
-        copies = () if is_local(variable) else adapter.components(variable)
+        copies = () if is_local(variable) else variable_adapter.components(variable)
         if any(computed[id(v)] != replayed[id(v)] for v in copies):
             return f"the step also writes the variable {variable.name.split(':')[0]!r}"
     return ""

@@ -30,7 +30,12 @@ from tf_syncdist.step.runtime.controller import RunController
 from tf_syncdist.step.step_capabilities import StepCapabilities
 from tf_syncdist.step.traced_step import TracedStep, TrainingFound, apply_updates
 from tf_syncdist.step.update import UpdateSequence
-from tf_syncdist.tf_internals import adapter, number_variables
+from tf_syncdist.tf_internals import (
+    graph_adapter,
+    layer_adapter,
+    number_variables,
+    variable_adapter,
+)
 from tf_syncdist.tf_internals.graph_analysis import graph_effects
 from tf_syncdist.tf_internals.replicas import WorkerReplicaContext
 from tf_syncdist.tf_internals.variables import VariableRegistry
@@ -322,14 +327,14 @@ class StepTracer:
         averaged = [v for v in variables if not self.updates.is_overwritten(v)]
         for group, combine in ((averaged, self._means), (overwritten, self._maxima)):
             for variable, value in zip(group, combine(group) if group else (), strict=True):
-                for component in adapter.components(variable):
+                for component in variable_adapter.components(variable):
                     component.assign(value)
 
     def _means(self, variables: Sequence[tf.Variable]) -> list[tf.Tensor]:
         scale, weighted = self.replica_weighting, []
         assert scale is not None
         for variable in variables:
-            used = adapter.components(variable)[: 1 if self.is_undivided else None]
+            used = variable_adapter.components(variable)[: 1 if self.is_undivided else None]
             copies = itertools.zip_longest(used, scale.shares)
             weighted.append(tf.add_n([scale.parts(c.read_value(), share) for c, share in copies]))
         return self.all_reduce(_SUM, weighted)
@@ -339,7 +344,7 @@ class StepTracer:
         mine = tf.one_hot(self.strategy.worker_index, self.strategy.num_workers, dtype=tf.float64)
         tables = []
         for variable in variables:
-            used = adapter.components(variable)[: 1 if self.is_undivided else None]
+            used = variable_adapter.components(variable)[: 1 if self.is_undivided else None]
             own = tf.reduce_max([copy.read_value() for copy in used], 0)
             own = tf.reshape(tf.cast(own, tf.float64), [1, -1])
             # Under a cutoff, each slice lacks its own rows, and is scaled to make up for them. So
@@ -367,7 +372,7 @@ class StepTracer:
             self._active_controller.reports.describe_input(has_overflowed=True)
             return []
 
-        adapter.call_python(report, [], [])
+        graph_adapter.call_python(report, [], [])
 
     def _finite_on_all_workers(self, optimizer: Any, finite: tf.Tensor) -> tf.Tensor:
         site, overflows = self._site, tf.cast([tf.logical_not(finite)], tf.int32)
@@ -411,7 +416,7 @@ class StepTracer:
             )
             # `keras_hooks/inference_functions.py` covers the functions that Keras traces for it.
             is_inference_step = is_in_replica and (self.stays_local() or self.context.is_inference)
-            if not adapter.in_symbolic_scope() and not is_inference_step:
+            if not layer_adapter.in_symbolic_scope() and not is_inference_step:
                 # Later calls of this function cannot be observed.
                 self.forbid_deferral(variable, "a tf.function outside of strategy.run")
         elif self.controller.step.is_running:

@@ -19,7 +19,7 @@ import numpy as np
 import tensorflow as tf
 
 from tf_syncdist.data.batches import rows
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import variable_adapter
 
 
 @dataclasses.dataclass
@@ -86,7 +86,7 @@ class TraceKeys:
         if is_general and not self._needs_static_size():
             return self._with_unknown_size(batch, global_size)
         # With backup workers, the parts of equal batches may differ in size by one example.
-        own_size = rows.size_of_arrays(adapter.select_replica(0, batch))
+        own_size = rows.size_of_arrays(variable_adapter.select_replica(0, batch))
         return rows.KeyedBatch(batch, (global_size, own_size))
 
     def _with_unknown_size(self, batch: Any, global_size: int) -> rows.KeyedBatch:
@@ -128,7 +128,9 @@ class TraceKeys:
 
 def _with_global_size(element: Any) -> tuple[Any, int]:
     if isinstance(element, rows.Part):
-        return element._replace(extent=None), adapter.select_replica(0, element.extent).shape[0]
+        return element._replace(extent=None), variable_adapter.select_replica(
+            0, element.extent
+        ).shape[0]
     return element, rows.size_of_arrays(element) or 0
 
 
@@ -136,7 +138,7 @@ def _any_rows(value: Any) -> Any:
     if isinstance(value, tf.distribute.DistributedValues):
         specs = map(_any_rows, value.values)
         # Unlike an argument of a function, a `PerReplicaSpec` cannot hold a tensor.
-        return adapter.PerReplicaSpec(
+        return variable_adapter.PerReplicaSpec(
             *(tf.type_spec_from_value(spec) if tf.is_tensor(spec) else spec for spec in specs)
         )
     if isinstance(value, tf.Tensor | np.ndarray) and len(value.shape):

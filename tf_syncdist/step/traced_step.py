@@ -11,7 +11,7 @@ from tf_syncdist.propagation.slices import ExchangePlan
 from tf_syncdist.step import table_rows
 from tf_syncdist.step.deferred_update_graph import DeferredUpdate
 from tf_syncdist.step.traced_updates import TracedUpdate
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import optimizer_adapter
 from tf_syncdist.tf_internals.graph_analysis import graph_effects
 from tf_syncdist.tf_internals.graph_analysis.update_rules import UpdateRule
 
@@ -25,7 +25,7 @@ def apply_updates(
 
     def apply() -> None:
         for optimizer, variables in updates:
-            by_value = {id(v.value): v for v in adapter.trained_by(optimizer)}
+            by_value = {id(v.value): v for v in optimizer_adapter.trained_by(optimizer)}
             # Constraints and weight decay look at Keras' variables, not at TensorFlow's inside.
             keras_variables = [by_value.get(id(v), v) for v in variables]
             zeros = [table_rows.zeros(v.shape, v.dtype, id(v) in tables) for v in variables]
@@ -154,7 +154,7 @@ class TracedStep:
         optimizer, variables = self.updates[exchange // exchanges_each]
         if tensor >= len(variables):
             return ""
-        by_value = {id(v.value): v.path for v in adapter.trained_by(optimizer)}
+        by_value = {id(v.value): v.path for v in optimizer_adapter.trained_by(optimizer)}
         return by_value.get(id(variables[tensor]), "")
 
     def begin_replay(self) -> None:

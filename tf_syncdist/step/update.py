@@ -38,7 +38,7 @@ from tf_syncdist.step.all_reduce_ops import AllReduceOps
 from tf_syncdist.step.context import StepContext, ThreadState
 from tf_syncdist.step.step_capabilities import StepCapabilities
 from tf_syncdist.step.traced_updates import TracedUpdates
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import graph_adapter, variable_adapter
 from tf_syncdist.tf_internals.known_code import stock_optimizers
 from tf_syncdist.tf_internals.replacing import replaced_here
 
@@ -275,7 +275,7 @@ class UpdateSequence:
         has_unique_rows = is_from_aggregator or was_summed_earlier
 
         # AutoGraph would slow this down, and also everything that the graph calls in Python.
-        @adapter.own_code
+        @graph_adapter.own_code
         def update(strategy: tf.distribute.Strategy, pairs: Any, learning_rate: Any) -> Any:
             pairs = [(g, v) for g, v in pairs if g is not None]
             gradients, variables = [g for g, _ in pairs], [v for _, v in pairs]
@@ -286,7 +286,9 @@ class UpdateSequence:
                 if clips:
                     sums = gradients
                     if not has_unique_rows:
-                        sums = list(map(tf.convert_to_tensor, adapter.select_replica(0, sums)))
+                        sums = list(
+                            map(tf.convert_to_tensor, variable_adapter.select_replica(0, sums))
+                        )
                     values = list(map(table_rows.values_of, sums))
                     clipped = clipping.clipped(optimizer, values, strategy.extended.worker_devices)
                     gradients = list(map(table_rows.with_values, sums, clipped))
@@ -337,7 +339,7 @@ class UpdateSequence:
         if tf.executing_eagerly() or not stock_optimizers.is_stock(optimizer):
             return apply(gradients, learning_rate)
         # Each device has evaluated a schedule for itself.
-        rate = tf.convert_to_tensor(adapter.select_replica(0, learning_rate))
+        rate = tf.convert_to_tensor(variable_adapter.select_replica(0, learning_rate))
         if traced_step.deferral is not None and traced_step.replaying:
             previous = traced_step.last_exchange
             with tf.control_dependencies([] if previous is None else previous.awaited()):
@@ -356,13 +358,15 @@ class UpdateSequence:
 
     def _as_function(self, apply: Callable, variables: Sequence[tf.Variable]) -> Callable:
         # All arguments of a function that is not inlined would pass through one device.
-        has_one_device = all(len(adapter.components(variable)) == 1 for variable in variables)
+        has_one_device = all(
+            len(variable_adapter.components(variable)) == 1 for variable in variables
+        )
         if has_one_device and self._host.all_reduces_gradients:
-            return adapter.never_inlined(apply)
+            return graph_adapter.never_inlined(apply)
         return tf.function(apply, autograph=False)
 
 
-@adapter.own_code
+@graph_adapter.own_code
 def accumulating(optimizer: Any) -> contextlib.AbstractContextManager:
     """Returns the context for `Optimizer.apply`, in which several devices can accumulate gradients.
 
@@ -370,7 +374,7 @@ def accumulating(optimizer: Any) -> contextlib.AbstractContextManager:
     """
     if tf.executing_eagerly() or not _accumulates_on_devices(optimizer):
         return contextlib.nullcontext()
-    return replaced_here(*adapter.KERAS_COND, tf.distribute.get_replica_context().common_cond)
+    return replaced_here(*graph_adapter.KERAS_COND, tf.distribute.get_replica_context().common_cond)
 
 
 def variables_to_sum(gradients: Sequence[Any], variables: Sequence[Any]) -> list[tf.Variable]:
@@ -396,7 +400,7 @@ def sums_gradients_first(optimizer: Any) -> bool:
 
 def _one_copy_if_sparse(total: Any) -> Any:
     """Each device has unscaled the same sum, but a sparse update takes its rows from the first."""
-    first = adapter.select_replica(0, total)
+    first = variable_adapter.select_replica(0, total)
     return first if isinstance(first, tf.IndexedSlices) else total
 
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import tensorflow as tf
 
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import optimizer_adapter, variable_adapter
 from tf_syncdist.tf_internals.known_code.stock_optimizers import stock_class
 
 
@@ -23,13 +23,13 @@ def decay(optimizer: Any, variables: Sequence[tf.Variable], learning_rate: Any) 
     """Decays those variables that the optimizer does not exclude."""
     factors: dict[tuple[str, tf.DType], tf.Tensor] = {}
     for variable in variables:
-        for replica, copy in enumerate(adapter.components(variable)):
-            if not adapter.uses_weight_decay(optimizer, copy):
+        for replica, copy in enumerate(variable_adapter.components(variable)):
+            if not optimizer_adapter.uses_weight_decay(optimizer, copy):
                 continue
             with tf.device(copy.device):
                 key = (copy.device, copy.dtype)
                 if key not in factors:
-                    rate = adapter.select_replica(replica, learning_rate)
+                    rate = variable_adapter.select_replica(replica, learning_rate)
                     # The product of the two small numbers could underflow in float16.
                     dtype = tf.float32 if copy.dtype.size < 4 else copy.dtype
                     factors[key] = tf.cast(rate, dtype) * optimizer.weight_decay

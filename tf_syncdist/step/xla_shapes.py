@@ -6,7 +6,7 @@ from typing import Any
 import numpy as np
 import tensorflow as tf
 
-from tf_syncdist.tf_internals import adapter, op_types, subgraphs
+from tf_syncdist.tf_internals import graph_adapter, op_types, subgraphs, variable_adapter
 
 
 class XlaShapes:
@@ -43,7 +43,7 @@ class XlaShapes:
 
 
 def _is_xla_call(operation: tf.Operation) -> bool:
-    return operation.type in op_types.CALLS and adapter.must_compile(operation)
+    return operation.type in op_types.CALLS and graph_adapter.must_compile(operation)
 
 
 def _has_open_shape(tensor: tf.Tensor) -> bool:
@@ -61,7 +61,12 @@ def _positions_by_device(
 ) -> list[list[int]]:
     """Returns the positions of each device's sources. One that is no argument belongs to all."""
     own = [
-        set(map(id, tf.nest.flatten(adapter.select_replica(n, inputs), expand_composites=True)))
+        set(
+            map(
+                id,
+                tf.nest.flatten(variable_adapter.select_replica(n, inputs), expand_composites=True),
+            )
+        )
         for n in range(num_devices)
     ]
     arguments = set().union(*own)

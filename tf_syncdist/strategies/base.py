@@ -30,7 +30,13 @@ from tf_syncdist.step.traced_step import TracedStep
 from tf_syncdist.strategies.collective_methods import CollectiveMethods
 from tf_syncdist.strategies.inference.calls import Inference
 from tf_syncdist.strategies.runners.step_compiler import StepCompiler
-from tf_syncdist.tf_internals import adapter, replicas, versions
+from tf_syncdist.tf_internals import (
+    graph_adapter,
+    optimizer_adapter,
+    replicas,
+    variable_adapter,
+    versions,
+)
 from tf_syncdist.tf_internals.datasets.lifetime import LocalInput
 from tf_syncdist.tf_internals.lifted_functions import Lifted
 from tf_syncdist.transport.session.session import SessionConfig
@@ -132,7 +138,9 @@ class KerasStrategy(CollectiveMethods, tf.distribute.Strategy):
         if traced_step.written is None:
             # An eager step has run already, and may have created variables.
             worker.common_state.record_step(traced_step)
-        averages = [v.value for o, _ in traced_step.updates for v in adapter.averages_of(o)]
+        averages = [
+            v.value for o, _ in traced_step.updates for v in optimizer_adapter.averages_of(o)
+        ]
         worker.epochs.add(used, written, self._owned(traced_step), traced_step.rules, averages)
         worker.seeds.fold(traced_step.variables)
         worker.controller.input.times.pause()
@@ -146,7 +154,7 @@ class KerasStrategy(CollectiveMethods, tf.distribute.Strategy):
     def _read_metric(self, variable: tf.Variable) -> tf.Tensor | None:
         return self._worker.read_metric(variable, may_all_reduce=not keras_call.is_local())
 
-    @adapter.own_code
+    @graph_adapter.own_code
     def reduce(self, reduce_op: Any, value: Any, axis: int | None = None) -> Any:
         """Reduces a value across this worker's replicas or learners, without communication.
 
@@ -161,7 +169,7 @@ class KerasStrategy(CollectiveMethods, tf.distribute.Strategy):
         if isinstance(value, dict | list | tuple):
             return tf.nest.map_structure(lambda v: self.reduce(reduce_op, v, axis), value)
         if axis is None:
-            if not adapter.is_sync_on_read(value):
+            if not variable_adapter.is_sync_on_read(value):
                 self._explain_sum(reduce_op)
             elif tf.executing_eagerly():
                 found = self._read_metric(value)

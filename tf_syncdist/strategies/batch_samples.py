@@ -9,7 +9,7 @@ import tensorflow as tf
 from tf_syncdist.data.batches import rows
 from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.loss_weighting import planning
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import input_adapter
 
 # Stand for an unknown number of examples of a replica, and for an unknown length.
 _SOME_ROWS, _SOME_LENGTH = 8, 32
@@ -48,8 +48,8 @@ def describe(call: KerasCall, data: Any, replicas: int) -> BatchSample | None:
         return None
     if isinstance(data, tf.data.Dataset):
         spec, shapes = data.element_spec, call.first_shapes
-        size = call.batch_size or adapter.static_batch_size(data)
-        has_shared_tensor = any(map(_has_shared_tensor, adapter.zipped(data)))
+        size = call.batch_size or input_adapter.static_batch_size(data)
+        has_shared_tensor = any(map(_has_shared_tensor, input_adapter.zipped(data)))
     else:
         spec, shapes = keras.tree.map_structure(_spec_of, data), rows.shapes_in(data)
         size, has_shared_tensor = None, False
@@ -73,7 +73,7 @@ def describe(call: KerasCall, data: Any, replicas: int) -> BatchSample | None:
 def _has_shared_tensor(dataset: tf.data.Dataset) -> bool:
     sizes = {shape[0] for shape in rows.shapes_in(dataset.element_spec) if shape}
     if None in sizes:
-        sizes.add(adapter.static_batch_size(dataset))
+        sizes.add(input_adapter.static_batch_size(dataset))
     return len(sizes - {None}) > 1
 
 

@@ -25,7 +25,7 @@ from tf_syncdist.step.step_graph import run_in_graph
 from tf_syncdist.strategies.base import KerasStrategy
 from tf_syncdist.strategies.learners.learners import Learners, LearnerStep, LearnerTracer, Mixer
 from tf_syncdist.strategies.runners.request import StepInput, StepKind, StepRequest
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import graph_adapter, variable_adapter
 from tf_syncdist.tf_internals.devices import local_devices
 from tf_syncdist.transport.session.session import SessionConfig
 from tf_syncdist.worker import options
@@ -194,7 +194,7 @@ class MixingStrategy(KerasStrategy):
 
     # Runs.
 
-    @adapter.own_code
+    @graph_adapter.own_code
     def run(
         self, fn: Callable, args: tuple = (), kwargs: dict | None = None, options: Any = None
     ) -> Any:
@@ -215,10 +215,10 @@ class MixingStrategy(KerasStrategy):
             step = compile_if_requested(call, fn, fn, self._worker)
             return super().run(step, args, kwargs, options)
         legacy_keras.check(fn)
-        if adapter.is_tf_function(fn) or tf.executing_eagerly():
+        if graph_adapter.is_tf_function(fn) or tf.executing_eagerly():
             return self._lifted(fn)(*args, **kwargs)
         request = StepRequest(StepKind.REPLICA, fn, StepInput(args, kwargs), call)
-        converted = self._compiler.compiled(request, adapter.convert(fn), weighting=None)
+        converted = self._compiler.compiled(request, graph_adapter.convert(fn), weighting=None)
         once = super().run
         args, kwargs = self._cut((args, kwargs))
         emit = functools.partial(
@@ -233,7 +233,7 @@ class MixingStrategy(KerasStrategy):
         call, count = keras_call.current(), self._learners.count
         if count == 1 or call is None or call.method != "train_on_batch":
             return values
-        return adapter.per_replica([rows.piece(values, n, count) for n in range(count)])
+        return variable_adapter.per_replica([rows.piece(values, n, count) for n in range(count)])
 
     # Input.
 

@@ -19,7 +19,7 @@ from tf_syncdist.strategies.learners.central_model import CentralModel, MixingSt
 from tf_syncdist.strategies.learners.learner_tuning import tune
 from tf_syncdist.strategies.learners.learners import LearnerStep
 from tf_syncdist.strategies.mixing_strategy import MixingFitHooks, MixingStrategy
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import optimizer_adapter
 from tf_syncdist.tf_internals.devices import local_devices
 from tf_syncdist.transport.session.session import SessionConfig
 from tf_syncdist.worker import options
@@ -248,7 +248,7 @@ class ModelAveragingStrategy(MixingStrategy):
             variable.move.assign(tf.zeros_like(variable.move), read_value=False)
 
     def _owned(self, site: TracedStep) -> list[tf.Variable]:
-        averages = {id(v.value) for o, _ in site.updates for v in adapter.averages_of(o)}
+        averages = {id(v.value) for o, _ in site.updates for v in optimizer_adapter.averages_of(o)}
         # Those of the central model besides.
         central = [v for v in self._worker.registry.alive() if v.name.startswith("tf_syncdist_")]
         return [v for v in super()._owned(site) if id(v) not in averages] + central

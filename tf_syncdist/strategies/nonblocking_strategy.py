@@ -15,7 +15,7 @@ from tf_syncdist.strategies.learners.exchangers import Exchanger
 from tf_syncdist.strategies.learners.learners import LearnerStep, MixedVariables, wire_dtype
 from tf_syncdist.strategies.learners.nonblocking_steps import NonblockingSteps
 from tf_syncdist.strategies.mixing_strategy import MixingFitHooks, MixingStrategy
-from tf_syncdist.tf_internals import adapter, op_types, subgraphs
+from tf_syncdist.tf_internals import graph_adapter, op_types, subgraphs, variable_adapter
 from tf_syncdist.worker import options
 from tf_syncdist.worker.fit_lifecycle import AsyncLifecycle, FitStart
 from tf_syncdist.worker.membership import say
@@ -141,12 +141,12 @@ class NonblockingStrategy(MixingStrategy):
         model = MixedVariables(step)
         with tf.control_dependencies([self._tracer.token.read_value()]):
             begin = functools.partial(self._controller.begin, model)
-            (due,) = adapter.call_python(begin, [], [tf.TensorSpec((), tf.bool)], "begin_run")
+            (due,) = graph_adapter.call_python(begin, [], [tf.TensorSpec((), tf.bool)], "begin_run")
 
         def finish(found: Any) -> Any:
             after = subgraphs.latest(op_types.CALLS)
             with tf.control_dependencies([after] if after is not None else []):
-                done = adapter.call_python(self._controller.finish, [], [])
+                done = graph_adapter.call_python(self._controller.finish, [], [])
             with tf.control_dependencies([done]):
                 self._tracer.lone_steps.emit_count()
             return found
@@ -158,7 +158,7 @@ class NonblockingStrategy(MixingStrategy):
     def _exchange(self, values: Sequence[tf.Tensor]) -> list[tf.Tensor]:
         """Emits an exchange of values, and returns what others say to them."""
         sent = [tf.cast(v, wire_dtype(v)) for v in values]
-        found = adapter.call_python(self._controller.exchange, sent, sent, "tf_syncdist_mix")
+        found = graph_adapter.call_python(self._controller.exchange, sent, sent, "tf_syncdist_mix")
         return [tf.cast(f, v.dtype) for f, v in zip(found, values, strict=True)]
 
     # What is seen outside of training.
@@ -169,7 +169,7 @@ class NonblockingStrategy(MixingStrategy):
             self._controller.refresh_if_trained()
 
     def _before_test(self) -> list[tf.Operation]:
-        if adapter.is_compiled():
+        if graph_adapter.is_compiled():
             return []
         # The variables that the function reads are those that everybody sees.
         return [tf.numpy_function(self._controller.refresh_if_trained, [], [])]
@@ -177,7 +177,7 @@ class NonblockingStrategy(MixingStrategy):
     def _after_outside_write(self, variable: tf.Variable) -> None:
         super()._after_outside_write(variable)
         copies = variable.copies
-        is_mixed = bool(copies) and copies[0] is not adapter.components(variable)[0]
+        is_mixed = bool(copies) and copies[0] is not variable_adapter.components(variable)[0]
         if self._member is None or not is_mixed:
             return
         # A model that was trained earlier, as a teacher or a target network, is not being mixed.

@@ -25,7 +25,7 @@ from tf_syncdist.strategies.replica_input.scheduled_shares import ScheduledShare
 from tf_syncdist.strategies.replica_input.share_option import check_equal_parts
 from tf_syncdist.strategies.replica_options import ReplicaOptions
 from tf_syncdist.strategies.step_division import StepDivision
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import overriding, variable_adapter
 from tf_syncdist.worker.metrics import device_statistics
 from tf_syncdist.worker.worker import Worker
 
@@ -87,7 +87,7 @@ class ReplicaFitHooks(FitHooks):
             call.cleanup.enter_context(self.worker.controller.reports.in_call(batch_size))
         if call.trains:
             self._update_other_devices()
-        with adapter.changed(self, {"_calls": [*self._calls, call]}):
+        with overriding.changed(self, {"_calls": [*self._calls, call]}):
             try:
                 with super().around(call):
                     yield
@@ -159,7 +159,7 @@ class ReplicaFitHooks(FitHooks):
         if call.method == "fit" and self.worker.member and not (call.is_legacy or is_chosen):
             is_local, send = self.tracer.batch_statistics.is_local, self._send_means
             means = LayerMeans(call.model, call.first_epoch, is_local, send)
-            call.cleanup.enter_context(adapter.changed(self, {"_layer_means": means}))
+            call.cleanup.enter_context(overriding.changed(self, {"_layer_means": means}))
 
     def why_rows_move(self) -> str:
         if self.tracer.is_undivided:
@@ -185,7 +185,7 @@ class ReplicaFitHooks(FitHooks):
         """Reads the sizes for the job's count of examples, without waiting for a device."""
         describe = self.worker.controller.reports.describe_input
         if isinstance(batch, Part):
-            describe(batch_size=adapter.select_replica(0, batch.extent).shape[0])
+            describe(batch_size=variable_adapter.select_replica(0, batch.extent).shape[0])
         elif self.is_elastic:
             describe(batch_size=rows.size_of_arrays(getattr(batch, "source", batch)) or 0)
         if not self.tracer.capabilities.waits_for_all:

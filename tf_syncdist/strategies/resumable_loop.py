@@ -22,7 +22,7 @@ from tf_syncdist.data.input_plan import InputStart
 from tf_syncdist.data.order.input_order import InputOrder
 from tf_syncdist.keras_hooks.loader_shield import shielding_loaders
 from tf_syncdist.strategies.sync_replicas import SyncReplicasStrategy
-from tf_syncdist.tf_internals import adapter, variables
+from tf_syncdist.tf_internals import input_adapter, optimizer_adapter, variables
 from tf_syncdist.worker.fit_lifecycle import Fit
 from tf_syncdist.worker.hook_tracker import HookTracker
 
@@ -66,7 +66,9 @@ class _TrackedObjects:
 
     def optimized_variables(self) -> list[Any]:
         optimizers = self._of_type(keras.optimizers.Optimizer)
-        return [v for one in optimizers for v in (*one.variables, *adapter.trained_by(one))]
+        return [
+            v for one in optimizers for v in (*one.variables, *optimizer_adapter.trained_by(one))
+        ]
 
     def metric_variables(self) -> list[Any]:
         return [v for metric in self._of_type(keras.metrics.Metric) for v in metric.variables]
@@ -186,7 +188,7 @@ class ResumableLoop:
 
     def _identity(self, dataset: tf.data.Dataset, count: int) -> CallIdentity:
         shapes = [tuple(variable.shape) for variable in self._tracked.variables({})]
-        data = [dataset, adapter.static_batch_size(dataset)]
+        data = [dataset, input_adapter.static_batch_size(dataset)]
         rates = variables.read(self._tracked.learning_rates())
         return call_identity.identify(shapes, data, count, rates)
 
@@ -197,7 +199,7 @@ class ResumableLoop:
         checkpointer.load()
         inputs = loop_inputs(dataset)
         settings = {
-            input_settings.BATCH_SIZE: adapter.static_batch_size(dataset),
+            input_settings.BATCH_SIZE: input_adapter.static_batch_size(dataset),
             input_settings.BATCHES: max(int(dataset.cardinality()), 0) or None,
             input_settings.SOURCES: (inputs.outline and inputs.outline.size) or None,
         }

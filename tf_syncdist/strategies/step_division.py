@@ -23,7 +23,7 @@ from tf_syncdist.step.batch_statistics import MIN_NORMALIZED_ROWS
 from tf_syncdist.strategies import batch_samples
 from tf_syncdist.strategies.batch_samples import BatchSample
 from tf_syncdist.strategies.replica_options import ReplicaOptions
-from tf_syncdist.tf_internals import adapter, variables
+from tf_syncdist.tf_internals import overriding, variables
 from tf_syncdist.tf_internals.known_code import stock_steps
 from tf_syncdist.tf_internals.known_code.references import references_of
 from tf_syncdist.worker.metrics.whole_batch_metrics import with_whole_batches
@@ -220,7 +220,7 @@ class StepDivision:
             ]
             worker.controller.reports.count_examples(not call.is_undivided)
         for owner, attributes in changes:
-            call.cleanup.enter_context(adapter.changed(owner, attributes))
+            call.cleanup.enter_context(overriding.changed(owner, attributes))
         before = earlier or traced._replace(is_undivided=False)
         if (before.is_undivided, before.synchronizes) != (traced.is_undivided, traced.synchronizes):
             model.train_function = None

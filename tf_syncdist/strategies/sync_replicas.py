@@ -51,7 +51,7 @@ from tf_syncdist.strategies.runners.step_losses import StepLosses
 from tf_syncdist.strategies.script_traits import traits_of_step
 from tf_syncdist.strategies.straggler_advice import StragglerAdvice
 from tf_syncdist.strategies.switched_off import SwitchedOff
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import graph_adapter, input_adapter, overriding, variable_adapter
 from tf_syncdist.tf_internals.devices import (
     allow_concurrent_operations,
     are_gpus,
@@ -395,7 +395,7 @@ class SyncReplicasStrategy(KerasStrategy):
 
     # Steps.
 
-    @adapter.own_code
+    @graph_adapter.own_code
     @filter_frames
     def run(
         self, fn: Callable, args: tuple = (), kwargs: dict | None = None, options: Any = None
@@ -417,7 +417,7 @@ class SyncReplicasStrategy(KerasStrategy):
         request = self._request(fn, StepInput.unwrap(args, kwargs or {}))
         part, extent = request.input.part, None
         if part is not None and request.kind is StepKind.REPLICA:
-            extent = adapter.select_replica(0, part.extent)
+            extent = variable_adapter.select_replica(0, part.extent)
         try:
             with self._tracer.context.changed(extent=extent):
                 return self._runners[request.kind].run(request)
@@ -472,7 +472,7 @@ class SyncReplicasStrategy(KerasStrategy):
         if call is None:
             self._loop_checks.begin_input()
         else:
-            sizes = adapter.static_batch_size(dataset), rows.static_size(dataset.element_spec)
+            sizes = input_adapter.static_batch_size(dataset), rows.static_size(dataset.element_spec)
             parts = self._tracer.replicas_in_update if call.has_replica_batches else 1
             batch_size, call.static_batch_size = (size and size * parts for size in sizes)
             call.global_batch_size = call.batch_size or batch_size
@@ -485,7 +485,7 @@ class SyncReplicasStrategy(KerasStrategy):
                 "memory": memory,
                 "input_advice": InputAdvice(self._worker, call, found),
             }
-            call.cleanup.enter_context(adapter.changed(self._hooks, of_fit))
+            call.cleanup.enter_context(overriding.changed(self._hooks, of_fit))
         if found.plan.has_own_batches and not (call and call.has_replica_batches):
             self._hooks.why_input_moves_rows = (
                 "the auto-shard option of the dataset gives each worker whole batches, which are "
@@ -497,7 +497,7 @@ class SyncReplicasStrategy(KerasStrategy):
         if call is not None:
             call.cleanup.callback(share.close)
         elif not self._has_own_data:
-            share.global_batch_size = adapter.static_batch_size(dataset)
+            share.global_batch_size = input_adapter.static_batch_size(dataset)
         return share
 
     def _grouped(

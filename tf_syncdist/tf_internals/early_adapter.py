@@ -1,7 +1,7 @@
 """The private parts of TensorFlow that are needed before Keras can be imported.
 
 A worker loads this module at the end of `import tensorflow`, which may happen in the middle of
-`import keras`. All other private names are imported in `adapter.py`.
+`import keras`. `private_names.py` says where the other private names are.
 """
 
 import importlib

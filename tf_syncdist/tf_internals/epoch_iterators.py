@@ -12,7 +12,7 @@ from typing import Any
 import keras
 import tensorflow as tf
 
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import overriding, variable_adapter
 
 # Stands in for the strategy of an epoch iterator, which uses only this method.
 _UNDISTRIBUTED = types.SimpleNamespace(experimental_distribute_dataset=lambda dataset: dataset)
@@ -80,20 +80,20 @@ def validating(model: keras.Model, dataset: Any) -> Iterator[Any]:
         # Keras 3.12 would warn that the input ran out of data.
         "_interrupted_warning": lambda: None,
     }
-    with adapter.changed(batches, as_unknown):
+    with overriding.changed(batches, as_unknown):
         yield batches
 
 
 def validating_with(model: keras.Model, dataset: Any) -> contextlib.AbstractContextManager:
     """Lets `evaluate`, called by `fit`, read another dataset of the same length."""
-    return adapter.changed(model._eval_epoch_iterator, {"_distributed_dataset": dataset})
+    return overriding.changed(model._eval_epoch_iterator, {"_distributed_dataset": dataset})
 
 
 def replica_spec(iterator: Any) -> Any:
     """Returns the per-replica element spec of a Keras iterator, with `None` for absent values."""
 
     def single(leaf: Any) -> Any:
-        if isinstance(leaf, adapter.PerReplicaSpec):
+        if isinstance(leaf, variable_adapter.PerReplicaSpec):
             leaf = leaf._value_specs[0]
         return leaf if hasattr(leaf, "shape") else None
 

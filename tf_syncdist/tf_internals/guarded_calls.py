@@ -9,7 +9,7 @@ from typing import Any
 
 import tensorflow as tf
 
-from tf_syncdist.tf_internals import adapter, op_types, subgraphs
+from tf_syncdist.tf_internals import graph_adapter, op_types, subgraphs
 
 
 class GuardedCalls:
@@ -32,7 +32,7 @@ class GuardedCalls:
     def call(self, function: Any, arguments: Sequence[tf.Tensor] = ()) -> Any:
         """Calls a concrete function that is never inlined. Only later calls may use the result."""
         with tf.device(self._device), tf.control_dependencies([self._previous]):
-            result = adapter.call_with(function, arguments, function.captured_inputs)
+            result = graph_adapter.call_with(function, arguments, function.captured_inputs)
         self._previous = subgraphs.latest(op_types.CALLS)
         subgraphs.run_independently(self._previous)
         return result

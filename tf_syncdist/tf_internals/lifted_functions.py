@@ -6,7 +6,7 @@ from typing import Any
 
 import tensorflow as tf
 
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import graph_adapter
 
 
 class Lifted:
@@ -24,7 +24,7 @@ class Lifted:
         self._of_graphs.clear()
 
     def __call__(self, fn: Any) -> Callable:
-        is_graph = adapter.is_tf_function(fn)
+        is_graph = graph_adapter.is_tf_function(fn)
         lifted = self._of_graphs if is_graph else self._of_python
         if fn not in lifted:
             python_function = fn.python_function if is_graph else fn
@@ -33,7 +33,7 @@ class Lifted:
                 return self._run(python_function, args, kwargs)
 
             if is_graph:
-                lifted[fn] = adapter.with_python_function(fn, run)
+                lifted[fn] = graph_adapter.with_python_function(fn, run)
             else:
                 lifted[fn] = tf.function(run, autograph=False, reduce_retracing=True)
         return lifted[fn]

@@ -13,7 +13,7 @@ import keras
 import numpy as np
 import tensorflow as tf
 
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import layer_adapter, variable_adapter
 
 LOOP_ADVICE = (
     "Put your training step into a function, and call `strategy.run(step, args=(x, y))` for each "
@@ -66,7 +66,7 @@ class _Number:
         return tf.gather(tf.convert_to_tensor(self), indices, name=name)
 
 
-class MirroredNumber(_Number, adapter.MirroredVariable):
+class MirroredNumber(_Number, variable_adapter.MirroredVariable):
     """A variable that is the same on all devices of a worker.
 
     Reads by a graph that has captured the handle do not trigger the callbacks.
@@ -99,7 +99,7 @@ class MirroredNumber(_Number, adapter.MirroredVariable):
             raise outside_of_run(f"a gradient of, or a lookup in, the variable {name!r}") from e
 
     def __getitem__(self, key: Any) -> Any:
-        if _is_in_step() or adapter.in_symbolic_scope():
+        if _is_in_step() or layer_adapter.in_symbolic_scope():
             # Only a slice of a plain variable has the method `assign`.
             return self._get()[key]
         return super().__getitem__(key)
@@ -150,7 +150,11 @@ class MirroredNumber(_Number, adapter.MirroredVariable):
     def _scatter(self, name: str, *args: Any, **kwargs: Any) -> Any:
         tracer = self.distribute_strategy.extended.tracer
         is_combined = self.aggregation is not tf.VariableAggregation.NONE and _is_in_step()
-        if is_combined and len(adapter.components(self)) > 1 and tracer.replica_weighting is None:
+        if (
+            is_combined
+            and len(variable_adapter.components(self)) > 1
+            and tracer.replica_weighting is None
+        ):
             raise NotImplementedError(
                 f"In a custom loop on several devices, `{name}` needs a variable without an "
                 f"`aggregation`. Received: {self.name.split(':')[0]!r}, with {self.aggregation}. "
@@ -170,7 +174,10 @@ class MirroredNumber(_Number, adapter.MirroredVariable):
     @property
     def _combines_devices(self) -> bool:
         """Whether TensorFlow would now combine what the devices of a Keras step assign."""
-        if self.aggregation is tf.VariableAggregation.NONE or len(adapter.components(self)) < 2:
+        if (
+            self.aggregation is tf.VariableAggregation.NONE
+            or len(variable_adapter.components(self)) < 2
+        ):
             return False
         tracer = self.distribute_strategy.extended.tracer
         is_keras_step = tracer.replica_weighting is not None and not tracer.is_undivided
@@ -187,7 +194,7 @@ class MirroredNumber(_Number, adapter.MirroredVariable):
 
 def is_replicated(variable: tf.Variable) -> bool:
     """Returns whether the loss plan gives state the same value on all replicas."""
-    return getattr(adapter.components(variable)[0], "is_replicated", False)
+    return getattr(variable_adapter.components(variable)[0], "is_replicated", False)
 
 
 def _is_in_step() -> bool:
@@ -200,7 +207,7 @@ def increment_weight(method: str, original: Callable, weight: keras.Variable, va
     Keras calls `assign(weight + value)`, which `MirroredNumber.assign` cannot recognize as an
     increment in an eager step, or after a cast for mixed precision.
     """
-    variable = adapter.written_variable(weight)
+    variable = variable_adapter.written_variable(weight)
     if not (isinstance(variable, MirroredNumber) and variable.sums_devices):
         return original(weight, value)
     old = variable.read_value()
@@ -214,13 +221,13 @@ def _is_increment(value: Any, variable: tf.Variable) -> bool:
     """Returns whether a graph computes a value as a variable plus or minus something."""
     if not tf.is_symbolic_tensor(value) or value.op.type not in ("AddV2", "Sub"):
         return False
-    handles = {id(copy.handle) for copy in adapter.components(variable)}
+    handles = {id(copy.handle) for copy in variable_adapter.components(variable)}
     own = {id(inner) for outer, inner in value.graph.captures if id(outer) in handles}
     terms = value.op.inputs if value.op.type == "AddV2" else value.op.inputs[:1]
     return any(t.op.type == "ReadVariableOp" and id(t.op.inputs[0]) in own for t in terms)
 
 
-class MetricNumber(_Number, adapter.SyncOnReadVariable):
+class MetricNumber(_Number, variable_adapter.SyncOnReadVariable):
     """A variable with a separate value per device or learner, which a read combines.
 
     TensorFlow itself consults the strategy only for sum and mean aggregation.
@@ -229,7 +236,7 @@ class MetricNumber(_Number, adapter.SyncOnReadVariable):
         covers_whole_batches: Whether every worker updates it from all rows of each batch.
     """
 
-    copies = property(adapter.components, adapter.set_components)
+    copies = property(variable_adapter.components, variable_adapter.set_components)
     covers_whole_batches = False
     _extreme: Callable | None = None
     _assigned: tf.Tensor | None = None
@@ -250,7 +257,7 @@ class MetricNumber(_Number, adapter.SyncOnReadVariable):
         before, self._extreme = self._extreme, reduce
         if before is None and self._assigned is not None:
             with tf.init_scope():
-                for copy in adapter.components(self)[1:]:
+                for copy in variable_adapter.components(self)[1:]:
                     copy.assign(self._assigned)
 
     def assign(
@@ -266,7 +273,7 @@ class MetricNumber(_Number, adapter.SyncOnReadVariable):
         value = tf.cast(tf.convert_to_tensor(value, dtype_hint=self.dtype), self.dtype)
         if tf.executing_eagerly():
             self._assigned = value
-        first, *others = adapter.components(self)
+        first, *others = variable_adapter.components(self)
         writes = [first.assign(value, read_value=False)]
         for copy in others:
             rest = value if self._extreme else tf.zeros_like(value)
@@ -296,7 +303,7 @@ class MetricNumber(_Number, adapter.SyncOnReadVariable):
         if _is_in_step():
             return getattr(self._get_on_device_or_primary(), name)(*args, **kwargs)
         # A read combines the copies, so the change applies to their combination.
-        first = adapter.components(self)[0]
+        first = variable_adapter.components(self)[0]
         first.assign(self.read_value())
         getattr(first, name)(*args, **kwargs)
         return self.assign(first.read_value())
@@ -309,7 +316,7 @@ class MetricNumber(_Number, adapter.SyncOnReadVariable):
             found = self.distribute_strategy.extended.tracer.read_metric(self)
         if found is not None:
             return found
-        copies = adapter.components(self)
+        copies = variable_adapter.components(self)
         return self._extreme([c.read_value() for c in copies], 0) if self._extreme else copies[0]
 
     def value(self) -> Any:
@@ -330,7 +337,10 @@ _SCATTER = "scatter_add scatter_div scatter_max scatter_min scatter_mul scatter_
 _add_scatter_methods(MirroredNumber, f"{_SCATTER_ND} scatter_max scatter_min scatter_update")
 _add_scatter_methods(MetricNumber, f"{_SCATTER_ND} {_SCATTER}")
 
-_CLASSES = {adapter.MirroredVariable: MirroredNumber, adapter.SyncOnReadVariable: MetricNumber}
+_CLASSES = {
+    variable_adapter.MirroredVariable: MirroredNumber,
+    variable_adapter.SyncOnReadVariable: MetricNumber,
+}
 
 
 def make_number(variable: tf.Variable) -> None:

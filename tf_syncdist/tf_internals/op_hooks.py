@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 import tensorflow as tf
 
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import graph_adapter
 from tf_syncdist.tf_internals.replacing import replaced_here
 
 # Is called with the type of an operation and its inputs, and returns the inputs to use.
@@ -29,7 +29,7 @@ def in_graphs(hook: GraphHook) -> contextlib.AbstractContextManager:
             op_type, list(inputs), lambda new: original(graph, op_type, new, *args, **kwargs)
         )
 
-    return replaced_here(adapter.FuncGraph, adapter.CREATE_OP, create)
+    return replaced_here(graph_adapter.FuncGraph, graph_adapter.CREATE_OP, create)
 
 
 def in_eager_execution(
@@ -68,7 +68,7 @@ def around_eager_operations(
     def fast_path(original: Callable, context: Any, op_type: str, *args: Any) -> Any:
         if is_selected(op_type):
             # The slow path converts all inputs to tensors, and then calls `execute`.
-            raise adapter.FallbackException
+            raise graph_adapter.FallbackException
         return original(context, op_type, *args)
 
     def execute(
@@ -95,7 +95,7 @@ def around_eager_operations(
         return hook(EagerOperation(name, inputs, by_name, num_outputs, run))
 
     with (
-        replaced_here(adapter.EAGER_BINDINGS, adapter.FAST_PATH, fast_path),
-        replaced_here(adapter.EAGER_EXECUTION, "execute", execute),
+        replaced_here(graph_adapter.EAGER_BINDINGS, graph_adapter.FAST_PATH, fast_path),
+        replaced_here(graph_adapter.EAGER_EXECUTION, "execute", execute),
     ):
         yield

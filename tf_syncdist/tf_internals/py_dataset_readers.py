@@ -3,12 +3,12 @@
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import input_adapter
 
 
 def pool_class(use_multiprocessing: bool) -> Any:
     """Returns the class of the pool in which Keras would create batches."""
-    return getattr(adapter.PY_DATASETS, adapter.POOL_CLASS)(use_multiprocessing)
+    return getattr(input_adapter.PY_DATASETS, input_adapter.POOL_CLASS)(use_multiprocessing)
 
 
 def read_with(iterator: Any, read: Callable[[], Iterator[Any]]) -> None:

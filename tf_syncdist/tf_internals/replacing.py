@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from tf_syncdist.tf_internals.adapter import own_code
+from tf_syncdist.tf_internals.graph_adapter import own_code
 from tf_syncdist.tf_internals.patching import patch_of
 
 

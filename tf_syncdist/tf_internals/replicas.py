@@ -11,7 +11,15 @@ import keras
 import tensorflow as tf
 
 from tf_syncdist.propagation.layer_groups import layer_groups
-from tf_syncdist.tf_internals import adapter, graph_parts, number_variables
+from tf_syncdist.tf_internals import (
+    graph_adapter,
+    graph_parts,
+    layer_adapter,
+    number_variables,
+    optimizer_adapter,
+    overriding,
+    variable_adapter,
+)
 from tf_syncdist.tf_internals.devices import are_gpus
 from tf_syncdist.tf_internals.lifted_functions import Lifted
 from tf_syncdist.tf_internals.variables import BATCH_STATISTICS
@@ -106,13 +114,13 @@ class WorkerReplicaContext(tf.distribute.ReplicaContext):
         piece = self._hooks.piece
         return super().replica_id_in_sync_group if piece is None else piece
 
-    @adapter.own_code
+    @graph_adapter.own_code
     def merge_call(self, merge_fn: Callable, args: tuple = (), kwargs: dict | None = None) -> Any:
-        is_decay = getattr(merge_fn, "__name__", "") == adapter.DECAY_STEP
+        is_decay = getattr(merge_fn, "__name__", "") == optimizer_adapter.DECAY_STEP
         if is_decay and self._hooks.updates.decays_later():
             return None
         optimizer = getattr(merge_fn, "__self__", None)
-        if optimizer is None or getattr(merge_fn, "__name__", "") != adapter.UPDATE_STEP:
+        if optimizer is None or getattr(merge_fn, "__name__", "") != optimizer_adapter.UPDATE_STEP:
             # Older optimizers hand over one of their methods, or a part of it.
             older = optimizer or getattr(getattr(merge_fn, "func", None), "__self__", None)
             is_keras = isinstance(older, keras.optimizers.Optimizer)
@@ -124,12 +132,12 @@ class WorkerReplicaContext(tf.distribute.ReplicaContext):
 
     def _merge(self, merge_fn: Callable, args: Sequence, kwargs: dict | None = None) -> Any:
         if self._inner is None:
-            return adapter.select_replica(0, super().merge_call(merge_fn, args, kwargs))
+            return variable_adapter.select_replica(0, super().merge_call(merge_fn, args, kwargs))
         if self._hooks.updates.is_reduced:
             # `LossScaleOptimizer` continues its update on other threads.
             merge_fn = _continuing_update(self._hooks, merge_fn)
         try:
-            with adapter.keeping_losses():
+            with layer_adapter.keeping_losses():
                 return self._inner._merge_call(merge_fn, args, kwargs or {})
         except RuntimeError as e:
             if "`merge_call` called while defining a new graph" not in str(e):
@@ -141,12 +149,12 @@ class WorkerReplicaContext(tf.distribute.ReplicaContext):
                 "device, or remove the option."
             ) from e
 
-    @adapter.own_code
+    @graph_adapter.own_code
     def all_reduce(self, reduce_op: Any, value: Any, options: Any = None) -> Any:
         reduce = functools.partial(self._reduced, reduce_op, options=options)
         return self._hooks.updates.all_reduce(reduce_op, value, reduce)
 
-    @adapter.own_code
+    @graph_adapter.own_code
     def _reduced(self, reduce_op: Any, value: Any, options: Any = None) -> Any:
         if not self._hooks.leaves_worker():
             alone = self._inner is None
@@ -156,14 +164,14 @@ class WorkerReplicaContext(tf.distribute.ReplicaContext):
         # With several devices, `over_all` runs on another thread.
         carried = contextlib.nullcontext if self._inner is None else updates.carried()
 
-        @adapter.own_code
+        @graph_adapter.own_code
         def over_all(strategy: tf.distribute.Strategy, *values: Any) -> list:
             with carried():
                 results = strategy.extended.batch_reduce_to(reduce_op, [(v, v) for v in values])
                 is_applied_now = updates.reduces_gradients and not self._hooks.defers_update()
                 return strategy.extended.on_all_devices(results) if is_applied_now else results
 
-        @adapter.custom_gradient
+        @graph_adapter.custom_gradient
         def reduce(*values: tf.Tensor) -> tuple:
             def gradient(*upstream: tf.Tensor) -> Any:
                 needed = [n for n, v in enumerate(values) if _may_have_gradient(v)]
@@ -202,11 +210,11 @@ class WorkerReplicaContext(tf.distribute.ReplicaContext):
         `pred` must be the same on all devices.
         """
 
-        @adapter.own_code
+        @graph_adapter.own_code
         def merged(strategy: tf.distribute.Strategy, pred: Any, *branches: Any) -> Any:
             on_devices = functools.partial(strategy.extended.call_for_each_replica, _call)
             if_true, if_false = (functools.partial(on_devices, (b,)) for b in branches)
-            return cond(adapter.select_replica(0, pred), if_true, if_false)
+            return cond(variable_adapter.select_replica(0, pred), if_true, if_false)
 
         branches = (_continuing_update(self._hooks, branch) for branch in (true_fn, false_fn))
         return self._merge(merged, (pred, *branches))
@@ -220,7 +228,7 @@ class WorkerReplicaContext(tf.distribute.ReplicaContext):
         return super().all_gather(value, axis, options)
 
 
-@adapter.own_code
+@graph_adapter.own_code
 def _call(function: Callable) -> Any:
     return function()
 
@@ -229,7 +237,7 @@ def _continuing_update(hooks: ReplicaHooks, function: Callable) -> Callable:
     """Returns a function that has this thread's step and update, whichever thread calls it."""
     step, update = hooks.carried(), hooks.updates.carried()
 
-    @adapter.own_code
+    @graph_adapter.own_code
     def continued(*args: Any, **kwargs: Any) -> Any:
         with step(), update():
             return function(*args, **kwargs)
@@ -290,7 +298,7 @@ def unused_collective_key() -> int:
     return next(_collective_keys)
 
 
-class WorkerExtended(adapter.MirroredExtended):
+class WorkerExtended(variable_adapter.MirroredExtended):
     """MirroredStrategy's machinery for the devices of one worker.
 
     As `strategy.extended`, it is also how patched functions find the parts of a strategy.
@@ -307,16 +315,16 @@ class WorkerExtended(adapter.MirroredExtended):
         self.tracer = self._hooks = tracer
         self.fit_hooks = fit_hooks
         self._lifted = Lifted(
-            lambda fn, args, kwargs: self._call_replicas(adapter.convert(fn), args, kwargs)
+            lambda fn, args, kwargs: self._call_replicas(graph_adapter.convert(fn), args, kwargs)
         )
         # Collectives, the default, fail on CPUs within a loop (steps_per_execution > 1).
         self._uses_collectives = len(devices) > 1 and are_gpus(devices)
         self._to_one_device = tf.distribute.ReductionToOneDevice()
         ops = None if self._uses_collectives else self._to_one_device
         if self._uses_collectives:
-            adapter.number_sums_over_gpus_while_tracing()
+            variable_adapter.number_sums_over_gpus_while_tracing()
         # MirroredStrategy logs its devices.
-        with adapter.changed(tf.get_logger(), {"info": lambda *_: None}):
+        with overriding.changed(tf.get_logger(), {"info": lambda *_: None}):
             super().__init__(strategy, devices=list(devices), cross_device_ops=ops)
 
     def read_alone(self, dataset: tf.data.Dataset, options: Any = None) -> Any:
@@ -338,18 +346,18 @@ class WorkerExtended(adapter.MirroredExtended):
 
     def without_xla_collectives(self) -> AbstractContextManager:
         """Returns a context in which a compiled function that combines the devices raises."""
-        return adapter.changed(self, {"_use_merge_call": lambda: True})
+        return overriding.changed(self, {"_use_merge_call": lambda: True})
 
     def _call_for_each_replica(self, fn: Callable, args: tuple, kwargs: dict) -> Any:
         optimizer: Any = getattr(fn, "__self__", None)
         name = getattr(fn, "__name__", "")
         scales = isinstance(optimizer, keras.optimizers.LossScaleOptimizer)
-        if scales and name == adapter.APPLY_FINITE:
+        if scales and name == optimizer_adapter.APPLY_FINITE:
             if getattr(optimizer.inner_optimizer, "gradient_accumulation_steps", None):
                 cleaned = self._call_replicas(zero_unless_finite, (optimizer, args[0]), {})
                 args = (cleaned, *args[1:])
         result = self._call_replicas(fn, args, kwargs)
-        if scales and name == adapter.CHECK_FINITE:
+        if scales and name == optimizer_adapter.CHECK_FINITE:
             # Keras asks the first replica only, and before gradients are reduced.
             finite = tf.reduce_all(self._container_strategy().experimental_local_results(result))
             return self._hooks.all_finite(optimizer, finite)
@@ -358,18 +366,18 @@ class WorkerExtended(adapter.MirroredExtended):
     def _call_replicas(self, fn: Callable, args: tuple, kwargs: dict) -> Any:
         strategy = self._container_strategy()
         if self._uses_one_device:
-            args, kwargs = adapter.select_replica(0, (args, kwargs))
+            args, kwargs = variable_adapter.select_replica(0, (args, kwargs))
             with WorkerReplicaContext(strategy, self._first_replica_id, self._hooks):
                 with tf.device(self.worker_devices[0]):
                     return fn(*args, **kwargs)
-        if adapter.is_tf_function(fn):
+        if graph_adapter.is_tf_function(fn):
             return self._lifted(fn)(*args, **kwargs)
 
         carried = self._hooks.carried()
         if self._hooks.updates.is_reduced:
             fn = _continuing_update(self._hooks, fn)
 
-        @adapter.own_code
+        @graph_adapter.own_code
         def replica(*args: Any, **kwargs: Any) -> Any:
             inner = tf.distribute.get_replica_context()
             replica_id = inner._replica_id_in_sync_group
@@ -391,7 +399,7 @@ class WorkerExtended(adapter.MirroredExtended):
         return variable
 
     def _update(self, var: Any, fn: Callable, args: tuple, kwargs: dict, group: bool) -> Any:
-        if adapter.is_legacy_update(fn):
+        if graph_adapter.is_legacy_update(fn):
             self._hooks.on_legacy_update()
         found = super()._update(var, fn, args, kwargs, group)
         self._hooks.on_update(var, found)
@@ -402,12 +410,12 @@ class WorkerExtended(adapter.MirroredExtended):
         if not self._hooks.leaves_worker():
             return self._reduce_over_devices(reduce_op, value_destination_pairs, options)
         values = [value for value, _ in value_destination_pairs]
-        total = [adapter.select_replica(0, value) for value in values]
+        total = [variable_adapter.select_replica(0, value) for value in values]
         if self._uses_one_device:
             return self._hooks.all_reduce(reduce_op, total)
         # What a replay stands for comes from the service.
         if not self._hooks.is_replaying():
-            total = adapter.select_replica(0, self.sums_over_devices(values))
+            total = variable_adapter.select_replica(0, self.sums_over_devices(values))
         # From the first device the others get them, and not each from the host.
         with tf.device(self.worker_devices[0]):
             results = self._hooks.all_reduce(reduce_op, total)
@@ -422,7 +430,7 @@ class WorkerExtended(adapter.MirroredExtended):
         """Collectives accept only their first shape, and no bfloat16 or complex values."""
         if not (self._uses_collectives and self._use_merge_call()):
             return False
-        first = adapter.select_replica(0, value)
+        first = variable_adapter.select_replica(0, value)
         if first.dtype == tf.bfloat16 or first.dtype.is_complex:
             return True
         return isinstance(first, tf.IndexedSlices) or not first.shape.is_fully_defined()
@@ -445,7 +453,7 @@ class WorkerExtended(adapter.MirroredExtended):
         continues. TensorFlow executes each device's collectives in the order in which they are
         emitted here, which keeps NCCL from deadlocking.
         """
-        firsts = adapter.select_replica(0, list(values))
+        firsts = variable_adapter.select_replica(0, list(values))
         batches: dict[Any, list[int]] = {}
         sums: dict[int, Any] = {}
         for group in reversed(layer_groups(list(map(_dense_bytes, firsts)))):
@@ -464,7 +472,7 @@ class WorkerExtended(adapter.MirroredExtended):
         return [sums[number] for number in range(len(values))]
 
     def _concatenated_rows(self, value: Any) -> tf.IndexedSlices:
-        parts = [adapter.select_replica(n, value) for n in range(len(self.worker_devices))]
+        parts = [variable_adapter.select_replica(n, value) for n in range(len(self.worker_devices))]
         with tf.device(self.worker_devices[0]):
             rows = tf.concat([part.values for part in parts], 0)
             indices = tf.concat([part.indices for part in parts], 0)
@@ -484,7 +492,7 @@ class WorkerExtended(adapter.MirroredExtended):
             for device in self.worker_devices[1:]:
                 with tf.device(device):
                     copies.append(tf.zeros(shape, value.dtype))
-            return adapter.per_replica(copies)
+            return variable_adapter.per_replica(copies)
 
         dense = {n: with_zeros(v) for n, v in enumerate(values) if isinstance(v, tf.Tensor)}
         mirrored = dict(zip(dense, self.sums_over_devices(list(dense.values())), strict=True))

@@ -5,7 +5,7 @@ from typing import Any
 
 import tensorflow as tf
 
-from tf_syncdist.tf_internals import adapter, op_types
+from tf_syncdist.tf_internals import graph_adapter, op_types
 
 # By the type of an operation, its attributes that name functions. Looking them up is slow.
 _function_attributes: dict[str, list[str]] = {}
@@ -31,7 +31,7 @@ def _graph_of(name: str, caller: tf.Graph) -> tf.Graph:
         return function.graph
     # A function in the style of TensorFlow 1, as in `tf.nn.ctc_loss`, keeps only its definition.
     with caller.as_default():
-        return adapter.function_def_to_graph(function.definition)
+        return graph_adapter.function_def_to_graph(function.definition)
 
 
 def operations_in(graph: tf.Graph) -> Iterator[tf.Operation]:
@@ -83,4 +83,4 @@ def run_independently(operation: tf.Operation) -> None:
 
 def python_function(operation: tf.Operation) -> Callable | None:
     """Returns the function that `tf.numpy_function` or `tf.py_function` calls."""
-    return adapter.python_function(operation.get_attr("token").decode())
+    return graph_adapter.python_function(operation.get_attr("token").decode())

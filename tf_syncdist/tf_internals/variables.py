@@ -12,7 +12,7 @@ import numpy as np
 import tensorflow as tf
 
 from tf_syncdist.propagation.variable_matching import Spec
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import layer_adapter, variable_adapter
 from tf_syncdist.transport.session import state_transfer
 
 
@@ -45,7 +45,7 @@ def fingerprint(variable: tf.Variable) -> int:
     """Returns 64 bits that differ if the value of a variable does."""
     if (variable.shape.num_elements() or 0) < _MIN_KERNEL_HASH_ELEMENTS:
         return state_transfer.fingerprint(_value(variable))
-    tensor = adapter.components(variable)[0].read_value()
+    tensor = variable_adapter.components(variable)[0].read_value()
     with tf.device("/CPU:0"):
         digest = tf.fingerprint(tf.reshape(tensor, [1, -1]))
     return int.from_bytes(digest.numpy().tobytes(), "little")
@@ -98,7 +98,7 @@ def is_kept(variable: tf.Variable) -> bool:
     Those that no optimizer updates are; they are combined after an epoch.
     """
     return (
-        not adapter.is_sync_on_read(variable)
+        not variable_adapter.is_sync_on_read(variable)
         and not is_weight(variable)
         and variable.dtype not in (tf.string, tf.variant, tf.resource)
         and not is_accumulator(variable)
@@ -124,7 +124,7 @@ def is_local(variable: tf.Variable) -> bool:
     These are metrics, batch statistics, and the states of random generators and of compression.
     """
     return (
-        adapter.is_sync_on_read(variable)
+        variable_adapter.is_sync_on_read(variable)
         or is_own_random_state(variable)
         or is_batch_statistic(variable)
         or is_compression_state(variable)
@@ -142,11 +142,11 @@ class VariableRegistry:
         self._containers = weakref.WeakValueDictionary[int, tf.Variable]()
 
     def add(self, variable: tf.Variable) -> None:
-        for component in adapter.components(variable):
+        for component in variable_adapter.components(variable):
             self._containers[id(component)] = variable
 
     def knows(self, variable: tf.Variable) -> bool:
-        return id(adapter.components(variable)[0]) in self._containers
+        return id(variable_adapter.components(variable)[0]) in self._containers
 
     def check(self, variable: tf.Variable, name: str) -> None:
         if not self.knows(variable):
@@ -164,7 +164,9 @@ class VariableRegistry:
         same program.
         """
         ids = {id(v) for v in captured}
-        return [v for v in self.alive() if any(id(c) in ids for c in adapter.components(v))]
+        return [
+            v for v in self.alive() if any(id(c) in ids for c in variable_adapter.components(v))
+        ]
 
     def alive(self) -> list[tf.Variable]:
         return list({id(v): v for v in self._containers.values()}.values())
@@ -188,7 +190,7 @@ def synchronized(
     return [
         v
         for v in variables
-        if not adapter.is_sync_on_read(v)
+        if not variable_adapter.is_sync_on_read(v)
         and (accumulators or not is_accumulator(v))
         and not is_own_random_state(v)
         and not is_compression_state(v)
@@ -213,7 +215,7 @@ def read(variables: Iterable[tf.Variable]) -> list[np.ndarray]:
 
 
 def _value(variable: tf.Variable) -> np.ndarray:
-    tensor = adapter.components(variable)[0].read_value()
+    tensor = variable_adapter.components(variable)[0].read_value()
     if tensor.device.endswith("CPU:0"):
         with contextlib.suppress(ValueError):
             # NumPy knows no buffers of bfloat16.
@@ -223,7 +225,7 @@ def _value(variable: tf.Variable) -> np.ndarray:
 
 def assign(variables: Iterable[tf.Variable], values: Iterable[np.ndarray]) -> None:
     for variable, value in zip(variables, values, strict=True):
-        for component in adapter.components(variable):
+        for component in variable_adapter.components(variable):
             if isinstance(value, np.ndarray) and value.nbytes > _ASSIGNED_BYTES:
                 _assign_in_blocks(component, value)
             else:
@@ -253,14 +255,16 @@ def variables_in_training(model: Any) -> list[tuple[tf.Variable, str]]:
 def refresh_normalizations(*roots: Any) -> None:
     """Call it after assigning weights, because `Normalization` computes with copies of its own."""
     for root in roots:
-        for layer in adapter.all_layers(root) if isinstance(root, keras.Layer) else ():
+        for layer in layer_adapter.all_layers(root) if isinstance(root, keras.Layer) else ():
             if isinstance(layer, keras.layers.Normalization) and layer.built:
                 layer.finalize_state()
 
 
 def recurrent_states(model: Any) -> list[tf.Variable]:
     """Returns the states of stateful recurrent layers, which `model.variables` leaves out."""
-    layers = (layer for layer in adapter.all_layers(model) if isinstance(layer, keras.layers.RNN))
+    layers = (
+        layer for layer in layer_adapter.all_layers(model) if isinstance(layer, keras.layers.RNN)
+    )
     return [s.value for rnn in layers if rnn.stateful for s in tf.nest.flatten(rnn.states or ())]
 
 

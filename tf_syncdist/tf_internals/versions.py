@@ -1,6 +1,6 @@
 """Checks that the installed TensorFlow and Keras work as this package expects.
 
-`adapter.py` fails at once if a private name that it imports has gone. Other private names would
+An adapter fails at once if a private name that it imports has gone. Other private names would
 fail silently: an attribute that is written but no longer read, or a method that is overridden but
 no longer called. So the code of the module that is responsible for each must still mention it.
 """
@@ -15,7 +15,7 @@ import keras
 import tensorflow as tf
 
 from tf_syncdist.errors import UnsupportedVersionError
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import source_adapter
 
 # The first and the last minor version that were tested; setup.cfg has the same ranges.
 TESTED = {"Keras": ((3, 12), (3, 16)), "TensorFlow": ((2, 22), (2, 22))}
@@ -32,7 +32,7 @@ def check() -> None:
             version is untested and the user has not accepted that.
     """
     installed = {"Keras": keras.__version__, "TensorFlow": tf.__version__}
-    for module, names in adapter.MENTIONED.items():
+    for module, names in source_adapter.MENTIONED.items():
         library = "Keras" if module.startswith("keras.") else "TensorFlow"
         for name in sorted(set(names.split()) - _names_in(module)):
             raise UnsupportedVersionError(

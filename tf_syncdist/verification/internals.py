@@ -1,6 +1,6 @@
 """The private parts of TensorFlow and Keras that this subpackage uses, each with its reason.
 
-They are separate from `tf_internals/adapter.py`, so that the run in plain Keras loads none
+They are separate from those in `tf_internals/`, so that the run in plain Keras loads none
 of the code that it checks.
 """
 

@@ -18,7 +18,7 @@ from tf_syncdist.cluster.ports import ANY_HOST, STATUS_PORT_VARIABLE, check_free
 from tf_syncdist.cluster.roles import JOIN_VARIABLE, ClusterRole
 from tf_syncdist.cluster.service_process import ChildAggregator, become_aggregator, command
 from tf_syncdist.errors import ClusterConfigError
-from tf_syncdist.tf_internals import adapter, devices
+from tf_syncdist.tf_internals import devices, graph_adapter
 from tf_syncdist.transport.connection.slot_request import request_worker_slot
 from tf_syncdist.transport.wire.credentials import Credentials
 from tf_syncdist.worker import launched_cluster
@@ -142,7 +142,7 @@ def join_or_serve(role: ClusterRole, connection: ConnectionOptions, record_trace
         check_free(port)
     if len(role.neighbours) > 1:
         # Spinning threads would take CPU time from the other workers and the aggregator.
-        adapter.let_threads_sleep()
+        graph_adapter.let_threads_sleep()
         take_own_gpus(role)
 
 

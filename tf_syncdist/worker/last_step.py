@@ -21,7 +21,7 @@ from tf_syncdist.errors import (
 )
 from tf_syncdist.step.runtime.hook_position import Hook, HookPosition
 from tf_syncdist.step.runtime.step_machine import Phase, Step
-from tf_syncdist.tf_internals import adapter, variables
+from tf_syncdist.tf_internals import variable_adapter, variables
 from tf_syncdist.worker.decisions import LocalDecisions
 from tf_syncdist.worker.worker import Worker
 
@@ -85,7 +85,7 @@ class LastStep:
             self._choose_variables(self._worker)
         if can_undo and self._is_small and controller.step.previous is None:
             # These reads copy nothing, do not wait for a GPU, and are faster than `read_value`.
-            copies = (adapter.components(v)[0] for v in self._noted or ())
+            copies = (variable_adapter.components(v)[0] for v in self._noted or ())
             values = [tf.raw_ops.ReadVariableOp(resource=c.handle, dtype=c.dtype) for c in copies]
         if (position := controller.state.position) is not None:
             self._start = _StepStart(controller.run, position, before, after, values)

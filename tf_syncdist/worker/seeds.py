@@ -10,7 +10,7 @@ from collections.abc import Iterable
 import numpy as np
 import tensorflow as tf
 
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import variable_adapter
 from tf_syncdist.tf_internals.variables import (
     VariableRegistry,
     is_own_random_state,
@@ -35,7 +35,7 @@ class Seeds:
         with tf.init_scope():
             for variable in (*self._registry.alive(), *self._outside.values()):
                 if is_own_random_state(variable):
-                    self._fold(adapter.components(variable))
+                    self._fold(variable_adapter.components(variable))
 
     def shared(self) -> list[tf.Variable]:
         """Returns the states of the generators that the current steps share among the workers."""
@@ -45,7 +45,7 @@ class Seeds:
     def accept(self, restored: Iterable[tf.Variable]) -> None:
         """Records that generators have been restored to this worker's own states."""
         for variable in filter(is_random_state, restored):
-            for copy in adapter.components(variable):
+            for copy in variable_adapter.components(variable):
                 self._folded[id(copy)] = (weakref.ref(copy), int(copy.numpy()[0]))
 
     def _fold(self, copies: tuple[tf.Variable, ...]) -> None:

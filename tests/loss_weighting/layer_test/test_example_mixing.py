@@ -14,7 +14,7 @@ from tf_syncdist.loss_weighting import builtin_layers, planning
 from tf_syncdist.loss_weighting.analysis.assumptions import LayerAssumptions
 from tf_syncdist.loss_weighting.layer_test import example_mixing
 from tf_syncdist.loss_weighting.planning import StepPlan
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import graph_adapter
 
 ROWS = 8
 
@@ -52,7 +52,7 @@ def check(strategy, monkeypatch):
             model = build()
             model.compile("adam", "mse", metrics=metrics)
             model.make_train_function()
-        with adapter.FuncGraph("step").as_default():
+        with graph_adapter.FuncGraph("step").as_default():
             planned = planning.plan_of(tracer, model, "train", model.train_step, batch, 2)
         # Otherwise the models of earlier tests may be freed before the comparison.
         run.variables = tracer.registry.alive()

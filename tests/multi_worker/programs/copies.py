@@ -11,14 +11,14 @@ from tensorflow.python.eager import context
 
 import tf_syncdist
 from tf_syncdist.strategies import sync_replicas
-from tf_syncdist.tf_internals import adapter
 from tf_syncdist.tf_internals import devices as device_types
+from tf_syncdist.tf_internals import graph_adapter
 
 (cpu,) = tf.config.list_physical_devices("CPU")
 tf.config.set_logical_device_configuration(cpu, [tf.config.LogicalDeviceConfiguration()] * 3)
 host, *devices = [d.name for d in tf.config.list_logical_devices("CPU")]
 sync_replicas.local_devices = lambda: devices[: task.ARGUMENTS["devices"]]
-call_python = adapter.call_python
+call_python = graph_adapter.call_python
 
 
 def call_on_host(*args: Any, **kwargs: Any) -> Any:
@@ -27,7 +27,7 @@ def call_on_host(*args: Any, **kwargs: Any) -> Any:
         return call_python(*args, **kwargs)
 
 
-adapter.call_python = call_on_host
+graph_adapter.call_python = call_on_host
 if task.ARGUMENTS.get("as_gpus"):
     device_types.ACCELERATOR = "CPU"
 strategy = tf_syncdist.SyncReplicasStrategy(**task.patience())

@@ -15,7 +15,7 @@ def check_index(key: SliceKey, spec: SliceSpec, worker: int) -> None:
 
 
 def check_spec(
-    slices: Mapping[SliceKey, SliceState], key: SliceKey, spec: SliceSpec, worker: int
+    slices: dict[SliceKey, SliceState], key: SliceKey, spec: SliceSpec, worker: int
 ) -> None:
     """Checks a contribution against its slice or, if that is new, against its all-reduce."""
     state = slices.get(key)

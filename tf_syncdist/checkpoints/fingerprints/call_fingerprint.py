@@ -44,7 +44,7 @@ from tf_syncdist.cluster import entry_point
 from tf_syncdist.cluster.common_seed import common_seed
 from tf_syncdist.hashing import stable_hash
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
-from tf_syncdist.tf_internals import adapter, variables
+from tf_syncdist.tf_internals import layer_adapter, variables
 from tf_syncdist.tf_internals.datasets import eager_seeds
 from tf_syncdist.tf_internals.known_code import project_files
 
@@ -303,7 +303,7 @@ class CallInputs:
 
     def _layers(self) -> list[keras.Layer]:
         roots = [one for one in self._trained if isinstance(one, keras.Layer)]
-        layers = (layer for root in roots for layer in adapter.all_layers(root))
+        layers = (layer for root in roots for layer in layer_adapter.all_layers(root))
         # A `Sequential` gains an input layer when it is built.
         return [layer for layer in layers if not isinstance(layer, keras.layers.InputLayer)]
 

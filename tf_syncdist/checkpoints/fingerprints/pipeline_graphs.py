@@ -14,7 +14,7 @@ from tf_syncdist.checkpoints.fingerprints.array_hashes import checksum
 from tf_syncdist.checkpoints.fingerprints.directory_shuffles import DirectoryShuffles
 from tf_syncdist.checkpoints.fit_results.call_identity import describe_input
 from tf_syncdist.hashing import stable_hash
-from tf_syncdist.tf_internals import adapter, subgraphs, variables
+from tf_syncdist.tf_internals import subgraphs, variable_adapter, variables
 from tf_syncdist.tf_internals.datasets import eager_seeds, nodes
 from tf_syncdist.tf_internals.datasets.functions import DatasetFunction
 
@@ -119,7 +119,7 @@ def _drawn_seeds(global_seed: int) -> frozenset[int]:
 
 
 def _of_function(function: DatasetFunction, of_python: Callable[[Any], int]) -> int:
-    owners = {id(c.handle): v for v in function.variables for c in adapter.components(v)}
+    owners = {id(c.handle): v for v in function.variables for c in variable_adapter.components(v)}
     captures = [
         _of_variable(owners[id(tensor)]) if id(tensor) in owners else _of_capture(tensor)
         for tensor in function.captures

@@ -34,7 +34,7 @@ from tf_syncdist.checkpoints.fingerprints import (
 from tf_syncdist.checkpoints.fingerprints.directory_shuffles import DirectoryShuffles
 from tf_syncdist.cluster.departures import process_age
 from tf_syncdist.hashing import stable_hash
-from tf_syncdist.tf_internals import adapter, variables
+from tf_syncdist.tf_internals import input_adapter, variables
 from tf_syncdist.tf_internals.known_code.code_objects import (
     attributes_of,
     closure_of,
@@ -326,7 +326,9 @@ class ValueWalk:
         closure = closure_of(function)
         if not is_of_project(function.__globals__.get("__name__")):
             # A library's wrapper may hold the script's function, directly or in a helper object.
-            held = [v for value in closure.values() for v in (value, adapter.generator_in(value))]
+            held = [
+                v for value in closure.values() for v in (value, input_adapter.generator_in(value))
+            ]
             inner = [self._describe(value, ()) for value in held if isinstance(value, _CALLABLES)]
             return function.__name__, inner
         defaults = function.__defaults__ or ()

@@ -18,7 +18,7 @@ from tf_syncdist.checkpoints.fit_results.model_saves import ModelSaves
 from tf_syncdist.checkpoints.job_backups import JobBackups
 from tf_syncdist.checkpoints.training_state import Gaps, ScriptState, TrainingState
 from tf_syncdist.errors import ResultUnavailableError
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import overriding, saving_adapter
 from tf_syncdist.worker.membership import say
 from tf_syncdist.worker.worker import Worker
 
@@ -138,7 +138,7 @@ class LateCallbacks:
             self._write_owed_files(epoch)
         with self._muting as stack:
             for callback in muted:
-                stack.enter_context(adapter.changed(callback, {"on_epoch_end": lambda *_: None}))
+                stack.enter_context(overriding.changed(callback, {"on_epoch_end": lambda *_: None}))
             yield
         if not self.lacks_state:
             self._write_owed_files(epoch + 1)
@@ -199,7 +199,7 @@ class LateCallbacks:
         """Shows the missed logs to a callback that only this worker has, without saving."""
         is_checkpoint = isinstance(callback, keras.callbacks.ModelCheckpoint)
         improved = None
-        with adapter.without_saving(callback) if is_checkpoint else contextlib.nullcontext():
+        with saving_adapter.without_saving(callback) if is_checkpoint else contextlib.nullcontext():
             for epoch, logs in sorted(missed.items()):
                 previous = callback.best if is_checkpoint else None
                 callback.on_epoch_end(epoch, dict(logs))

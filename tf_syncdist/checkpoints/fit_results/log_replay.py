@@ -12,7 +12,7 @@ from typing import Any
 import keras
 import tensorflow as tf
 
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import saving_adapter
 from tf_syncdist.tf_internals.known_code.reachable import reachable
 
 _HOLDS_WEIGHTS = (keras.Layer, keras.Variable, keras.Optimizer, keras.Metric, tf.Variable)
@@ -44,7 +44,7 @@ def replay(callbacks: Sequence[Any], logs: Mapping[int, Mapping[str, Any]]) -> l
     left_out = []
     for callback in filter(handles_epochs, callbacks if logs else ()):
         is_replayed = False
-        with adapter.with_model(callback, _NoModel()), contextlib.suppress(_ModelAccess):
+        with saving_adapter.with_model(callback, _NoModel()), contextlib.suppress(_ModelAccess):
             if _needs_only_logs(callback):
                 for epoch in sorted(logs):
                     callback.on_epoch_end(epoch, dict(logs[epoch]))

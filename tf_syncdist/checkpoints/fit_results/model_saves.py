@@ -22,7 +22,7 @@ from tf_syncdist.checkpoints import callback_state
 from tf_syncdist.checkpoints.fit_results import displaced_files, private_copies
 from tf_syncdist.checkpoints.model_saving.staging import staged
 from tf_syncdist.checkpoints.trainee import Trainee
-from tf_syncdist.tf_internals import adapter, variables
+from tf_syncdist.tf_internals import overriding, saving_adapter, variables
 from tf_syncdist.tf_internals.number_variables import MirroredNumber
 
 
@@ -69,9 +69,11 @@ class ModelSaves:
     def recording(self) -> Iterator[None]:
         with contextlib.ExitStack() as stack:
             for key, callback in self._callbacks.items():
-                decide = getattr(callback, adapter.DECIDE_CHECKPOINT)
+                decide = getattr(callback, saving_adapter.DECIDE_CHECKPOINT)
                 record = functools.partial(self._decide, key, decide)
-                stack.enter_context(adapter.changed(callback, {adapter.DECIDE_CHECKPOINT: record}))
+                stack.enter_context(
+                    overriding.changed(callback, {saving_adapter.DECIDE_CHECKPOINT: record})
+                )
             yield
         for key, save in self._saves.items():
             if self._has_resumed and isinstance(save.values, bytes):
@@ -204,7 +206,9 @@ class ModelSaves:
 
     def _path_of(self, key: str) -> str:
         save = self._saves[key]
-        return adapter.checkpoint_path(self._callbacks[key], save.epoch, save.batch, save.logs)
+        return saving_adapter.checkpoint_path(
+            self._callbacks[key], save.epoch, save.batch, save.logs
+        )
 
     def _write(self, key: str, path: str) -> None:
         callback, values = self._callbacks[key], self._saves[key].values

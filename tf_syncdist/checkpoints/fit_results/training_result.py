@@ -16,7 +16,7 @@ from tf_syncdist.cluster.common_seed import common_seed
 from tf_syncdist.data.order.input_order import InputOrder
 from tf_syncdist.errors import ModelMismatchError, ResultUnavailableError
 from tf_syncdist.hashing import stable_hash
-from tf_syncdist.tf_internals import adapter, variables
+from tf_syncdist.tf_internals import variable_adapter, variables
 from tf_syncdist.worker.fit_lifecycle import FitResult
 
 
@@ -89,7 +89,7 @@ class TrainingResult:
 
     def _total_of(self, metric: tf.Variable) -> np.ndarray:
         total = self._worker.read_metric(metric, may_all_reduce=False)
-        copies = [copy.numpy() for copy in adapter.components(metric)]
+        copies = [copy.numpy() for copy in variable_adapter.components(metric)]
         if total is not None:
             return np.stack([total.numpy(), *map(np.zeros_like, copies[1:])])
         return np.stack(copies)
@@ -107,7 +107,7 @@ class TrainingResult:
         for metric, copies in zip(
             self._trainee.metric_variables(), result["metrics"], strict=False
         ):
-            for copy, value in zip(adapter.components(metric.value), copies, strict=False):
+            for copy, value in zip(variable_adapter.components(metric.value), copies, strict=False):
                 if copy.shape == value.shape:
                     copy.assign(value)
         self._restore_callbacks(result)
@@ -143,7 +143,7 @@ class TrainingResult:
         for variable, value in zip(trained, values, strict=True):
             if variables.is_random_state(variable.value):
                 # Each replica has its own seed, and all have drawn equally often.
-                for copy in adapter.components(variable.value):
+                for copy in variable_adapter.components(variable.value):
                     copy.assign([copy.numpy()[0], *value[1:]])
             else:
                 variable.assign(value)

@@ -13,7 +13,7 @@ import tensorflow as tf
 
 from tf_syncdist.checkpoints.model_saving.save_log import SaveCounter
 from tf_syncdist.checkpoints.model_saving.staging import staged
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import graph_adapter, saving_adapter
 from tf_syncdist.worker.worker import Worker
 
 _REMOTE_SAVE = (
@@ -48,7 +48,7 @@ class _Writers:
         if self._worker is None:
             return original(model, filepath, *args, **kwargs)
         self._saved_paths.add(os.path.abspath(str(filepath)))
-        is_hdf5 = original.__module__ == adapter.H5_FORMAT.__name__
+        is_hdf5 = original.__module__ == saving_adapter.H5_FORMAT.__name__
         with staged(filepath, creates_parents=is_hdf5 or not kwargs.get("zipped", True)) as path:
             return original(model, path, *args, **kwargs)
 
@@ -101,7 +101,7 @@ class _Writers:
         with staged(export_dir, True, self._counter.next_save(export_dir)) as path:
             return original(obj, path, *args, **kwargs)
 
-    @adapter.own_code
+    @graph_adapter.own_code
     def checkpoint(
         self, original: Callable, saver: Any, /, file_prefix: Any, *args: Any, **kwargs: Any
     ) -> Any:

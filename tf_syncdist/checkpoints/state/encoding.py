@@ -22,7 +22,7 @@ import keras
 import numpy as np
 import tensorflow as tf
 
-from tf_syncdist.tf_internals import adapter, variables
+from tf_syncdist.tf_internals import variable_adapter, variables
 from tf_syncdist.transport.collectives import columns
 
 PLAIN = frozenset({bool, bytes, float, int, str, types.NoneType})
@@ -166,7 +166,7 @@ def _decode_all(items: Any, own_at: Callable[[int], Any] = lambda index: None) -
 def assign(variable: Any, value: np.ndarray) -> None:
     """Assigns a Keras or TensorFlow variable. Each device's copy of a metric gets the value."""
     inner = variable.value if isinstance(variable, keras.Variable) else variable
-    if adapter.is_sync_on_read(inner):
+    if variable_adapter.is_sync_on_read(inner):
         variables.assign([inner], [value])
     else:
         inner.assign(value)

@@ -15,7 +15,7 @@ import numpy as np
 from tf_syncdist.checkpoints.state import fields
 from tf_syncdist.checkpoints.state.changes import Baseline, Change
 from tf_syncdist.data.order.input_order import StateJournal
-from tf_syncdist.tf_internals import adapter, variables
+from tf_syncdist.tf_internals import layer_adapter, variables
 from tf_syncdist.transport.collectives import value_trees
 
 
@@ -30,7 +30,7 @@ class ModelValues:
     def __init__(self, roots: Iterable[Any], names: set[str], reader: fields.Fields) -> None:
         layers = [root for root in roots if isinstance(root, keras.Layer)]
         models = [layer for layer in layers if isinstance(layer, keras.Model)]
-        owners = [layer for root in layers for layer in adapter.all_layers(root)]
+        owners = [layer for root in layers for layer in layer_adapter.all_layers(root)]
         owners += [one for model in models for one in variables.optimizers_of(model).values()]
         names = names - ({"history", *fields.assigned_by_keras(keras.Model)} - {"trainable"})
         # A `Sequential` gains an input layer when it is built.

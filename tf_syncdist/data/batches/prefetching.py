@@ -12,7 +12,7 @@ from typing import Any
 import tensorflow as tf
 
 from tf_syncdist.data.batches.rows import ExpectedPart, Part
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import variable_adapter
 from tf_syncdist.tf_internals.datasets import lifetime
 
 _HOST_DTYPES = (tf.int32, tf.string, tf.variant, tf.resource)
@@ -80,7 +80,7 @@ def _copied(batch: Any, devices: Sequence[str]) -> Any:
     def copy(value: Any) -> Any:
         if len(devices) == 1 or not isinstance(value, tf.distribute.DistributedValues):
             return _on_device(value, devices[0])
-        return adapter.per_replica(list(map(_on_device, value.values, devices)))
+        return variable_adapter.per_replica(list(map(_on_device, value.values, devices)))
 
     return tf.nest.map_structure(copy, batch)
 

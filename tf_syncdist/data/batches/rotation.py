@@ -6,7 +6,7 @@ from typing import Any
 import numpy as np
 import tensorflow as tf
 
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import variable_adapter
 
 
 class Rotation:
@@ -21,7 +21,7 @@ class Rotation:
     def __init__(self, num_workers: int, length: int, use: int = 0) -> None:
         self._num_workers, self._length, self._use = num_workers, length, use
         with tf.init_scope(), tf.device("/CPU:0"):
-            self._initial = adapter.plain_variable(np.int64(0), trainable=False)
+            self._initial = variable_adapter.plain_variable(np.int64(0), trainable=False)
         self.begin_pass(0)
 
     def begin_pass(self, number: int) -> None:

@@ -10,7 +10,7 @@ import tensorflow as tf
 from tf_syncdist.data.batches import rotation
 from tf_syncdist.data.batches.assignment import bounds as bounds
 from tf_syncdist.data.batches.elements import map_elements
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import input_adapter, variable_adapter
 
 _UNEQUAL_ROWS = (
     "All tensors of a batch must have one row for each example, so that the batch can be split "
@@ -206,12 +206,14 @@ def for_devices(whole: Any, devices: int, min_rows: int = 1) -> Any:
     if isinstance(whole, ExpectedPart):
         return whole._replace(part=for_devices(whole.part, devices))
     if not isinstance(whole, Part):
-        return adapter.per_replica([piece(whole, i, devices, min_rows) for i in range(devices)])
+        return variable_adapter.per_replica(
+            [piece(whole, i, devices, min_rows) for i in range(devices)]
+        )
     batch = tf.nest.map_structure(
         lambda v: tf.constant(v) if isinstance(v, np.ndarray) else v, whole.batch
     )
     parts = [part(batch, i, devices, whole.number) for i in range(devices)]
-    return adapter.per_replica(
+    return variable_adapter.per_replica(
         [p._replace(share=p.share * whole.share, extent=whole.extent) for p in parts]
     )
 
@@ -231,7 +233,7 @@ def piece_of_arrays(data: Any, index: int, pieces: int, shares: Sequence[int] = 
         stop = max(stop, start + 1)
         if isinstance(array, np.ndarray | tf.Tensor | tf.RaggedTensor):
             return array[start:stop]
-        return adapter.rows(array, start, stop)
+        return input_adapter.rows(array, start, stop)
 
     return keras.tree.map_structure(slice_array, data)
 
@@ -290,7 +292,7 @@ def size_of_arrays(data: Any) -> int | None:
 
 def mean_example_size(batch: Any) -> float:
     """Returns the number of values per example in eager tensors, including their padding."""
-    batch = adapter.select_replica(0, batch)
+    batch = variable_adapter.select_replica(0, batch)
     leaves = tf.nest.flatten(batch, expand_composites=True)
     values = sum(leaf.shape.num_elements() or 0 for leaf in leaves if isinstance(leaf, tf.Tensor))
     return values / (static_size(batch) or 1)

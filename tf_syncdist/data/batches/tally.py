@@ -15,7 +15,7 @@ from tf_syncdist.cluster.common_seed import common_seed
 from tf_syncdist.data.batches import example_hashes, rows
 from tf_syncdist.data.batches.elements import map_elements, python_int
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
-from tf_syncdist.tf_internals import adapter, subgraphs
+from tf_syncdist.tf_internals import subgraphs, variable_adapter
 
 _VALUES_OF_EXAMPLE = 256
 # Many datasets first shuffle after their first pass. Later passes cost no time.
@@ -65,7 +65,9 @@ class ExampleTally:
         self._has_threads, self._first_states = has_threads, _random_states()
         self._send, self._batches = send, min(batches or _MAX_BATCHES, _MAX_BATCHES)
         with tf.init_scope(), tf.device("/CPU:0"):
-            self._limit = adapter.plain_variable(self._batches, dtype=tf.int64, trainable=False)
+            self._limit = variable_adapter.plain_variable(
+                self._batches, dtype=tf.int64, trainable=False
+            )
         self._lock = threading.Lock()
         self._pass = self._examples = self._reports = 0
         # `None` once the pass has been reported, or if it lacks one of the job's batches.

@@ -16,7 +16,7 @@ from tf_syncdist.data.division import element_sizes
 from tf_syncdist.data.division.rules import BY_POSITION, Rules
 from tf_syncdist.data.division.streams import CallSite, RandomStreams
 from tf_syncdist.data.order.ordered_pipeline import draws_for_own_rows
-from tf_syncdist.tf_internals import adapter, subgraphs
+from tf_syncdist.tf_internals import input_adapter, subgraphs, variable_adapter
 from tf_syncdist.tf_internals.datasets import nodes
 from tf_syncdist.tf_internals.datasets.functions import DatasetFunction
 
@@ -192,7 +192,7 @@ def fit_buffer(
         return None
 
     with tf.init_scope(), tf.device("/CPU:0"):
-        has_prepared = adapter.plain_variable(False, trainable=False)
+        has_prepared = variable_adapter.plain_variable(False, trainable=False)
 
     def prepare_if_large(raw: Any) -> Either:
         digest, size = _digest(raw, deferred), element_sizes.measure(raw)
@@ -283,17 +283,17 @@ def _either(is_first: bool, size: tf.Tensor, digest: tf.Tensor, spec: Any, value
 
 
 def _wrap(spec: Any, element: Any) -> tf.Tensor:
-    return tf.raw_ops.OptionalFromValue(components=adapter.to_flat_tensors(spec, element))
+    return tf.raw_ops.OptionalFromValue(components=input_adapter.to_flat_tensors(spec, element))
 
 
 def _unwrap(spec: Any, value: tf.Tensor) -> Any:
-    specs = adapter.flat_tensor_specs(spec)
+    specs = input_adapter.flat_tensor_specs(spec)
     tensors = tf.raw_ops.OptionalGetValue(
         optional=value,
         output_types=[each.dtype for each in specs],
         output_shapes=[each.shape for each in specs],
     )
-    return adapter.from_flat_tensors(spec, tensors)
+    return input_adapter.from_flat_tensors(spec, tensors)
 
 
 def _on_side(is_first: bool, side: Deferred) -> list[DeferredMap]:

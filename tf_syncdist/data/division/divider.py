@@ -30,7 +30,7 @@ from tf_syncdist.data.division.deferral import (
 from tf_syncdist.data.division.rules import BY_POSITION, Rules
 from tf_syncdist.data.division.skip_control import SkipControl
 from tf_syncdist.data.division.streams import CallSite, RandomStreams
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import input_adapter
 from tf_syncdist.tf_internals.datasets import nodes, private_caches
 
 
@@ -185,7 +185,7 @@ class _Divider:
     def slice(self, dataset: tf.data.Dataset, repeats: bool, with_shares: bool) -> tf.data.Dataset:
         """Returns a dataset that slices this worker's part out of fully preprocessed batches."""
         assignment, probe = self._assignment, self._request.probe
-        branches = adapter.zipped(dataset)
+        branches = input_adapter.zipped(dataset)
         is_random = self._rules.unshared_leaves(dataset)
 
         def check(number: tf.Tensor, batch: Any) -> tuple:

@@ -7,7 +7,7 @@ import numpy as np
 import tensorflow as tf
 
 from tf_syncdist.data.batches.skip_budget import Meter, SkipBudget
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import variable_adapter
 
 
 class SkipControl:
@@ -23,8 +23,8 @@ class SkipControl:
         self._is_replayed = is_replayed
         # On a GPU, each read by the pipeline would wait for the running step.
         with tf.init_scope(), tf.device("/CPU:0"):
-            self._first_needed = adapter.plain_variable(np.int64(0), trainable=False)
-            self._reached = adapter.plain_variable(np.int64(0), trainable=False)
+            self._first_needed = variable_adapter.plain_variable(np.int64(0), trainable=False)
+            self._reached = variable_adapter.plain_variable(np.int64(0), trainable=False)
         self.begin()
 
     def emit_is_needed(self, number: tf.Tensor) -> tf.Tensor:
@@ -56,6 +56,6 @@ class SkipControl:
         with budget.watching():
             part = parts.get_next()
             # tf.data may have prefetched some of the skipped batches.
-            while adapter.select_replica(0, part.number) < number:
+            while variable_adapter.select_replica(0, part.number) < number:
                 part = parts.get_next()
         return part

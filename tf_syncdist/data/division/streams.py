@@ -4,7 +4,7 @@ import enum
 
 import tensorflow as tf
 
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import variable_adapter
 from tf_syncdist.tf_internals.datasets.functions import DatasetFunction, shift_seeds
 
 # Keep the seeds of different call sites, workers and inputs apart.
@@ -57,5 +57,7 @@ class RandomStreams:
         if (id(state), site) not in self._states:
             with tf.device("/CPU:0"):
                 value = tf.cast(tf.cast(state, tf.int64) + shift, state.dtype)
-                self._states[id(state), site] = adapter.plain_variable(value, trainable=False)
+                self._states[id(state), site] = variable_adapter.plain_variable(
+                    value, trainable=False
+                )
         return self._states[id(state), site]

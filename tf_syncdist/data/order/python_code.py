@@ -16,7 +16,7 @@ import numpy as np
 
 from tf_syncdist.cluster.common_seed import LIMIT, PythonGenerator
 from tf_syncdist.data.order.state_journal import BEGIN, END, PASS, StateJournal
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import input_adapter
 from tf_syncdist.tf_internals.known_code.reachable import reachable
 
 # NumPy takes 128 bits from the operating system; a program's seed is smaller.
@@ -195,7 +195,7 @@ def reaches_seeded_generator(function: Any) -> bool:
     numbers. The search follows closures, global names and attributes, and enters the function of
     `Dataset.from_generator`.
     """
-    generator_functions = filter(None, map(adapter.generator_in, reachable(function)))
+    generator_functions = filter(None, map(input_adapter.generator_in, reachable(function)))
     return any(True for each in (function, *generator_functions) for _ in seeded_generators(each))
 
 

@@ -14,7 +14,7 @@ from tf_syncdist.data.batches.elements import (
     python_int,
 )
 from tf_syncdist.data.batches.skip_budget import Meter, SkipBudget
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import input_adapter, variable_adapter
 from tf_syncdist.tf_internals.datasets import nodes
 
 
@@ -26,7 +26,9 @@ def skipping(dataset: tf.data.Dataset, count: int, budget: SkipBudget) -> tf.dat
     if not count:
         return dataset
     with tf.device("/CPU:0"):
-        done, is_stopped = (adapter.plain_variable(np.int64(0), trainable=False) for _ in range(2))
+        done, is_stopped = (
+            variable_adapter.plain_variable(np.int64(0), trainable=False) for _ in range(2)
+        )
 
     def choose(number: tf.Tensor) -> tf.Tensor:
         choice = is_stopped.read_value()
@@ -45,7 +47,7 @@ def skipping(dataset: tf.data.Dataset, count: int, budget: SkipBudget) -> tf.dat
 def counting(dataset: tf.data.Dataset, report: Callable[[int], None]) -> tf.data.Dataset:
     """Returns the same elements, and reports their number whenever a pass ends."""
     with tf.device("/CPU:0"):
-        count = adapter.plain_variable(np.int64(0), trainable=False)
+        count = variable_adapter.plain_variable(np.int64(0), trainable=False)
 
     def add(element: Any) -> Any:
         return after(element, count.assign_add(1, read_value=False))
@@ -72,7 +74,7 @@ def placeholders(spec: Any) -> tf.data.Dataset:
             return tf.broadcast_to(tf.raw_ops.OptionalNone(), shape)
         return tf.zeros(shape, each.dtype)
 
-    specs = adapter.flat_tensor_specs(spec)
+    specs = input_adapter.flat_tensor_specs(spec)
     with tf.device("/CPU:0"):
         variant = tf.raw_ops.TensorDataset(
             components=list(map(tensor, specs)), output_shapes=[each.shape for each in specs]

@@ -13,7 +13,7 @@ from tf_syncdist.data.batches.elements import (
 )
 from tf_syncdist.data.batches.skip_budget import SkipProgress
 from tf_syncdist.data.seeking.catching_up import CatchUp
-from tf_syncdist.tf_internals import adapter, subgraphs
+from tf_syncdist.tf_internals import input_adapter, subgraphs
 from tf_syncdist.tf_internals.datasets import lifetime, nodes
 
 
@@ -22,7 +22,7 @@ class OpenIterator:
 
     def __init__(self, dataset: tf.data.Dataset) -> None:
         self._iterator, self._spec = lifetime.iterate(dataset), dataset.element_spec
-        specs = adapter.flat_tensor_specs(self._spec)
+        specs = input_adapter.flat_tensor_specs(self._spec)
         self._structure = {
             "output_types": [each.dtype for each in specs],
             "output_shapes": [each.shape for each in specs],
@@ -85,7 +85,7 @@ class OpenIterator:
 
         def value_of(pair: tuple[tf.Tensor, tf.Tensor]) -> Any:
             tensors = tf.raw_ops.OptionalGetValue(optional=pair[0], **structure)
-            return adapter.from_flat_tensors(spec, tensors)
+            return input_adapter.from_flat_tensors(spec, tensors)
 
         state = tf.data.Dataset.from_tensors((lifetime.resource_of(self._iterator), self._first))
         # A loop needs the thread pool.

@@ -32,7 +32,7 @@ from tf_syncdist.data.sources.source_plan import (
     signature,
 )
 from tf_syncdist.data.sources.turn_cycle import turn_cycle
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import variable_adapter
 from tf_syncdist.tf_internals.datasets import nodes, private_caches
 
 # These limit the elements that are stacked for each worker. A text may be a large record.
@@ -275,7 +275,7 @@ def _stacked_elements(spec: Any) -> int:
 def _pass_numbers() -> tf.data.Dataset:
     """Returns an endless repetition of a number that is one higher with each iterator."""
     with tf.device("/CPU:0"):
-        start = adapter.plain_variable(np.int64(-1), trainable=False)
+        start = variable_adapter.plain_variable(np.int64(-1), trainable=False)
 
     def numbers(_: tf.Tensor) -> tf.data.Dataset:
         return tf.data.Dataset.from_tensors(tf.identity(start.assign_add(1))).repeat()

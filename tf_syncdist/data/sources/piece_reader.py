@@ -13,7 +13,7 @@ from tf_syncdist.data.batches import prefetching, rows
 from tf_syncdist.data.batches.rows import Part
 from tf_syncdist.data.batches.skip_budget import SkipProgress
 from tf_syncdist.data.sources.step_sizes import StepSizes
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import variable_adapter
 
 
 @dataclasses.dataclass(eq=False)
@@ -139,13 +139,13 @@ def _sizes(piece: Part) -> list[float]:
 
 
 def _extent(piece: Part) -> int:
-    return int(adapter.select_replica(0, piece.extent).shape[0])
+    return int(variable_adapter.select_replica(0, piece.extent).shape[0])
 
 
 def _weighted(piece: Part, weight: float, extent: int) -> Part:
     """Replaces the sizes in a piece by its share, given the weight of one example."""
     fields = [_share_and_extent(round(size) * weight, extent) for size in _sizes(piece)]
-    share, extents = fields[0] if len(fields) == 1 else adapter.per_replica(fields)
+    share, extents = fields[0] if len(fields) == 1 else variable_adapter.per_replica(fields)
     return piece._replace(share=share, extent=extents)
 
 

@@ -12,7 +12,7 @@ import numpy as np
 from tf_syncdist.aggregation.data_checks import skewed_parts
 from tf_syncdist.data.call_input import CallInput
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
-from tf_syncdist.tf_internals import adapter, variables
+from tf_syncdist.tf_internals import layer_adapter, variables
 
 # A window has this many steps, unless the epoch ends earlier.
 _STEPS = 16
@@ -103,7 +103,7 @@ class LayerMeans:
     def _choose_layers(self) -> dict[int, keras.layers.BatchNormalization]:
         layers = [
             (index, layer)
-            for index, layer in enumerate(adapter.all_layers(self._model))
+            for index, layer in enumerate(layer_adapter.all_layers(self._model))
             if self._is_local(layer) and layer.momentum < 1
         ]
         # The last layer, and evenly spaced ones before it.

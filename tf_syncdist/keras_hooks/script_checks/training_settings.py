@@ -21,7 +21,7 @@ import numpy as np
 
 from tf_syncdist.keras_hooks.script_checks import column_order
 from tf_syncdist.propagation.variable_names import renumbered
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import layer_adapter
 from tf_syncdist.tf_internals.variables import optimizers_of, refresh_normalizations
 
 _MOST_BYTES = 2**22
@@ -64,7 +64,7 @@ def settings_of(model: Any, **arguments: Any) -> dict[str, Any]:
     # Custom layers are skipped: they may have per-worker settings, such as output paths.
     layers = [
         layer
-        for layer in adapter.all_layers(model)
+        for layer in layer_adapter.all_layers(model)
         if type(layer).__module__.startswith("keras.")
         and not isinstance(layer, keras.Model | keras.layers.Identity)
     ]
@@ -79,7 +79,7 @@ def of_inference(model: keras.Model, evaluates: bool) -> dict[str, Any]:
     # The configuration of a built-in model repeats those of its layers.
     layers = [
         layer
-        for layer in adapter.all_layers(model)
+        for layer in layer_adapter.all_layers(model)
         if not isinstance(layer, keras.Sequential | keras.Function)
     ]
     found = _of_layers(layers)
@@ -149,7 +149,7 @@ def _learned(layer: keras.Layer) -> str:
 def _adapted(model: keras.Model) -> list[keras.layers.Normalization]:
     return [
         layer
-        for layer in adapter.all_layers(model)
+        for layer in layer_adapter.all_layers(model)
         if isinstance(layer, keras.layers.Normalization) and layer.input_mean is None
     ]
 

@@ -12,7 +12,7 @@ import tensorflow as tf
 
 from tf_syncdist.loss_weighting.analysis.size_rules import SHAPE_READERS
 from tf_syncdist.loss_weighting.analysis.step_trace import LayerOutput, StepTrace
-from tf_syncdist.tf_internals import adapter, op_types, subgraphs
+from tf_syncdist.tf_internals import op_types, subgraphs, variable_adapter
 
 # These keep the values, and libraries omit them if static shapes show that they change nothing.
 _OPTIONAL = ("BroadcastTo", "EnsureShape", "Identity", "PlaceholderWithDefault", "Reshape")
@@ -80,7 +80,7 @@ def computation_of(trace: StepTrace) -> Computation:
     sizes = [size for output in trace.outputs if output.shape.rank for size in output.shape]
     found = Computation([], {}, sizes)
     relevant = _leading_to_updates(trace)
-    variables = {id(v.handle): id(v) for v in adapter.variables_used_in(trace.graph)}
+    variables = {id(v.handle): id(v) for v in variable_adapter.variables_used_in(trace.graph)}
     captured = {inner.op: variables.get(id(outer)) for outer, inner in trace.graph.captures}
     dependent: set[tf.Operation] = set()
     for op in trace.graph.get_operations():

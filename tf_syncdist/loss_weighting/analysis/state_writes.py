@@ -8,7 +8,7 @@ import tensorflow as tf
 from tf_syncdist.loss_weighting.analysis.operands import Operands
 from tf_syncdist.loss_weighting.analysis.plan import SUMMED, Treatment
 from tf_syncdist.loss_weighting.analysis.values import Doubt, Form, History, Obstacle, TensorValue
-from tf_syncdist.tf_internals import adapter, op_types, variables
+from tf_syncdist.tf_internals import op_types, variable_adapter, variables
 
 _SCATTERED_SUMS = ("ResourceScatterAdd", "ResourceScatterSub", "ResourceScatterNdAdd")
 
@@ -52,7 +52,9 @@ class StateWrites:
         self._metrics: dict[int, tf.Tensor] = {}
         # By operation, because the analysis visits branches and loops several times.
         self._written: dict[int, tuple[tf.Variable | None, list[TensorValue]]] = {}
-        by_handle = {id(variable.handle): variable for variable in adapter.variables_used_in(graph)}
+        by_handle = {
+            id(variable.handle): variable for variable in variable_adapter.variables_used_in(graph)
+        }
         for outer, inner in graph.captures:
             if (variable := by_handle.get(id(outer))) is not None:
                 self._add(inner, variable)

@@ -16,7 +16,7 @@ from tf_syncdist.loss_weighting.analysis.assumptions import Boundary, LayerAssum
 from tf_syncdist.loss_weighting.layer_test import made_up
 from tf_syncdist.loss_weighting.layer_test.mixing_experiment import MixingExperiment, Observations
 from tf_syncdist.loss_weighting.planning import StepPlan
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import layer_adapter
 
 # Few examples keep the test fast. Other axes rarely have this size, or a multiple of it.
 _EXAMPLES = 5
@@ -117,7 +117,9 @@ def _about_mixing(layer: keras.Layer | None) -> str:
 @contextlib.contextmanager
 def _undoing_python_changes(model: keras.Model, is_before_input: bool) -> Iterator[None]:
     """Restores the counters and lists of a model's layers, and the global random generators."""
-    attributes = (value for layer in adapter.all_layers(model) for value in vars(layer).values())
+    attributes = (
+        value for layer in layer_adapter.all_layers(model) for value in vars(layer).values()
+    )
     lengths = [(value, len(value)) for value in attributes if isinstance(value, list)]
     states = random.getstate(), np.random.get_state()
     try:

@@ -12,7 +12,7 @@ from typing import Any
 
 import tensorflow as tf
 
-from tf_syncdist.tf_internals import adapter, op_hooks, op_types
+from tf_syncdist.tf_internals import graph_adapter, op_hooks, op_types
 from tf_syncdist.tf_internals.early_adapter import OPERATION_SEEDS
 from tf_syncdist.tf_internals.op_hooks import EagerOperation
 from tf_syncdist.tf_internals.replacing import replaced_here
@@ -53,15 +53,17 @@ class Isolation:
         with (
             op_hooks.around_eager_operations(_needs_attention, execute),
             replaced_here(OPERATION_SEEDS, "get_seed", lambda *_: _OWN_SEEDS),
-            replaced_here(adapter.FUNCTION, "__call__", _call_function),
-            replaced_here(adapter.SCRIPT_OPS, adapter.CALL_NUMPY_FUNCTION, self._call_numpy),
+            replaced_here(graph_adapter.FUNCTION, "__call__", _call_function),
+            replaced_here(
+                graph_adapter.SCRIPT_OPS, graph_adapter.CALL_NUMPY_FUNCTION, self._call_numpy
+            ),
         ):
             yield
 
     def _execute(
         self, change_draw: Callable[[tf.Tensor], tf.Tensor], op: EagerOperation
     ) -> list[tf.Tensor]:
-        if adapter.op_definition(op.type) is None:
+        if graph_adapter.op_definition(op.type) is None:
             return self._call_compiled(op)
         if op.type.startswith("Stateless"):
             return [change_draw(drawn) for drawn in op.execute(op.inputs, op.attrs)]
@@ -99,7 +101,7 @@ class Isolation:
 
     def _call_compiled(self, call: EagerOperation) -> list[tf.Tensor]:
         """Calls a function that exists only as a graph, as that of a SavedModel does."""
-        stateful = set(filter(_is_stateful, adapter.operation_types_in(call.type)))
+        stateful = set(filter(_is_stateful, graph_adapter.operation_types_in(call.type)))
         if not all(map(_is_draw, stateful)):
             raise UnsafeOperation(", ".join(sorted(stateful)))
         if stateful:
@@ -113,20 +115,20 @@ def _call_function(original: Callable, function: Any, /, *args: Any, **kwargs: A
     if module.startswith("tensorflow."):
         # These need a graph, as `tf.vectorized_map` does.
         return original(function, *args, **kwargs)
-    return adapter.call_in_place(original, function, *args, **kwargs)
+    return graph_adapter.call_in_place(original, function, *args, **kwargs)
 
 
 def _is_stateful(op_type: str) -> bool:
-    definition = adapter.op_definition(op_type)
+    definition = graph_adapter.op_definition(op_type)
     return definition is not None and definition.is_stateful and op_type not in _HARMLESS
 
 
 def _is_draw(op_type: str) -> bool:
-    definition = adapter.op_definition(op_type)
+    definition = graph_adapter.op_definition(op_type)
     return "seed2" in (attribute.name for attribute in definition.attr) and "Dataset" not in op_type
 
 
 @functools.lru_cache(maxsize=4096)
 def _needs_attention(op_type: str) -> bool:
     is_keyed_draw = op_type.startswith("Stateless") and op_type.endswith(("NormalV2", "UniformV2"))
-    return is_keyed_draw or _is_stateful(op_type) or adapter.op_definition(op_type) is None
+    return is_keyed_draw or _is_stateful(op_type) or graph_adapter.op_definition(op_type) is None

@@ -20,7 +20,7 @@ from tf_syncdist.loss_weighting.layer_test import row_changes
 from tf_syncdist.loss_weighting.layer_test.isolation import Isolation
 from tf_syncdist.loss_weighting.positions import attached_like
 from tf_syncdist.loss_weighting.probe import layer_keys
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import overriding
 from tf_syncdist.tf_internals.nested_metrics import each_metric
 from tf_syncdist.tf_internals.replacing import replaced_here
 
@@ -112,7 +112,7 @@ class MixingExperiment:
             for optimizer in (keras.optimizers.Optimizer, keras.optimizers.LossScaleOptimizer):
                 stack.enter_context(replaced_here(optimizer, "apply", _ignore))
             for metric in each_metric(self._model.metrics):
-                stack.enter_context(adapter.changed(metric, {"update_state": _ignore}))
+                stack.enter_context(overriding.changed(metric, {"update_state": _ignore}))
             # The step may fail on the missing gradients, or on a batch of another size. What has
             # been observed until then remains valid.
             with contextlib.suppress(Exception):

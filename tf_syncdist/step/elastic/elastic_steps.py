@@ -28,7 +28,7 @@ from tf_syncdist.step.stages.staged_step import PieceStage, StagedStep
 from tf_syncdist.step.stages.step_cutter import Known
 from tf_syncdist.step.stages.sum_markers import Summand, add_up
 from tf_syncdist.step.step_tracing import StepTracer
-from tf_syncdist.tf_internals import adapter, variables
+from tf_syncdist.tf_internals import graph_adapter, optimizer_adapter, overriding, variables
 from tf_syncdist.tf_internals.graph_analysis import graph_effects
 from tf_syncdist.tf_internals.replacing import replaced_here
 
@@ -73,7 +73,7 @@ class ElasticTracer(StepTracer):
             self._site.pieces.append(staged)
             return self._emit_step(staged, batch, compiles)
 
-        @adapter.own_code
+        @graph_adapter.own_code
         def step(*args: Any, **kwargs: Any) -> Any:
             traced_step = self._site
             if traced_step.is_probe or not tf.executing_eagerly():
@@ -112,7 +112,7 @@ class ElasticTracer(StepTracer):
         if self.updates.is_reduced:
             return original(optimizer, grads, trainable_variables)
         grads = list(grads)
-        trained = list(trainable_variables or adapter.trained_by(optimizer))
+        trained = list(trainable_variables or optimizer_adapter.trained_by(optimizer))
         if len(trained) != len(grads):
             return original(optimizer, grads, trainable_variables)  # Keras raises the error.
         if any(getattr(variable, "overwrite_with_gradient", False) for variable in trained):
@@ -160,11 +160,11 @@ class ElasticTracer(StepTracer):
             trace = _Trace(tf.compat.v1.get_default_graph(), share, sums)
             args, kwargs = batch.arguments(rows)
             with contextlib.ExitStack() as stack:
-                stack.enter_context(adapter.changed(self, {"_trace": trace}))
+                stack.enter_context(overriding.changed(self, {"_trace": trace}))
                 stack.enter_context(self.context.changed(piece=number))
                 if self.replica_weighting is not None:
                     of_batch = {"shares": [share], "static_batch_size": batch.static_size}
-                    stack.enter_context(adapter.changed(self.replica_weighting, of_batch))
+                    stack.enter_context(overriding.changed(self.replica_weighting, of_batch))
                 for seam in seams:
                     stack.enter_context(replaced_here(*seam))
                 return fn(*args, **kwargs)
@@ -173,7 +173,7 @@ class ElasticTracer(StepTracer):
             with contextlib.suppress(_Nested):
                 function = tf.function(of_piece, autograph=False)
                 return function.get_concrete_function(*batch.spec), sums
-            seams.append((adapter.FUNCTION, "__call__", adapter.call_in_place))
+            seams.append((graph_adapter.FUNCTION, "__call__", graph_adapter.call_in_place))
         raise staged_step.refusal(
             "runs an optimizer update or an all-reduce in a condition or a loop"
         )
@@ -231,7 +231,7 @@ class ElasticTracer(StepTracer):
             return [_plus(total, summand, value, piece.share) for total, summand, value in triples]
 
         def exchange(_: tf.Tensor, __: list, results: list) -> tuple:
-            (share,) = adapter.call_python(
+            (share,) = graph_adapter.call_python(
                 lambda count: [self.controller.take_share(int(count), is_last)],
                 [batch.count],
                 [tf.TensorSpec([None, 2], tf.int32)],
@@ -258,7 +258,7 @@ class ElasticTracer(StepTracer):
             give = self.ops.only_in_step(
                 lambda arrays: [np.array(self.controller.all_reduce_share(arrays, tables))]
             )
-            (goes_on,) = adapter.call_python(
+            (goes_on,) = graph_adapter.call_python(
                 give,
                 [self._as_sent(value) for value in sent],
                 [tf.TensorSpec((), tf.bool)],
@@ -273,7 +273,7 @@ class ElasticTracer(StepTracer):
             shape_invariants=(shapes[0], [], shapes[2]),
             parallel_iterations=1,
         )
-        done, *totals = adapter.call_python(
+        done, *totals = graph_adapter.call_python(
             lambda flag: [np.asarray(flag), *self.controller.take_total()],
             [goes_on],
             [goes_on, *sums],
@@ -302,7 +302,7 @@ def _rehearse(
         stage.compute(p, zeros) for p in map(piece_of, tf.unstack(numbers)) for stage in stages
     ]
     # Consume the outputs, or TensorFlow would prune the computation.
-    adapter.call_python(lambda *_: [], tf.nest.flatten(found), [])
+    graph_adapter.call_python(lambda *_: [], tf.nest.flatten(found), [])
     for variable, value in zip(local, before, strict=True):
         variable.assign(value)
 

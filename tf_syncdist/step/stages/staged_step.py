@@ -17,7 +17,7 @@ from tf_syncdist.step.stages.stages import (
 )
 from tf_syncdist.step.stages.step_cutter import Known, StepCutter
 from tf_syncdist.step.stages.sum_markers import Summand
-from tf_syncdist.tf_internals import adapter, graph_parts, variables
+from tf_syncdist.tf_internals import graph_parts, variable_adapter, variables
 from tf_syncdist.tf_internals.graph_analysis import update_rules
 
 # Assignment ops whose effect on a variable is fully determined by their second input.
@@ -89,7 +89,7 @@ class StagedStep:
         ]
         self._steps += cutter.returned
         own, common = (
-            {id(copy.handle) for v in each for copy in adapter.components(v)}
+            {id(copy.handle) for v in each for copy in variable_adapter.components(v)}
             for each in (local, trained)
         )
         # A generator may have been made outside of the scope.
@@ -100,7 +100,7 @@ class StagedStep:
         # A synchronized layer must update its moving statistics once per step, not once per piece.
         # `Dependence` finds those that are updated from a piece, and keeps them local.
         statistics = filter(variables.is_batch_statistic, local)
-        handles = {id(copy.handle) for v in statistics for copy in adapter.components(v)}
+        handles = {id(copy.handle) for v in statistics for copy in variable_adapter.components(v)}
         own -= handles & {key for operation in operations for key in operation.writes}
         dependence = Dependence(operations, own, common)
         if dependence.apart:

@@ -9,7 +9,7 @@ from typing import Any
 import keras
 import tensorflow as tf
 
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import optimizer_adapter, overriding
 from tf_syncdist.tf_internals.graph_analysis import graph_effects
 from tf_syncdist.tf_internals.variables import optimizers_of
 
@@ -42,7 +42,7 @@ class MarkedUpdate:
 
     def tensors_by_variable(self) -> list[tuple[tf.Variable, list[tf.Tensor]]]:
         """Pairs each variable that has a gradient with the tensors that hold the gradient."""
-        variables = self.variables or adapter.trained_by(self.optimizer)
+        variables = self.variables or optimizer_adapter.trained_by(self.optimizer)
         pairs = []
         for variable, output in zip(variables, self.outputs(), strict=False):
             leaves = tf.nest.flatten(output, expand_composites=True)
@@ -79,7 +79,7 @@ def without_update(model: keras.Model, step: Callable, data: Any) -> tuple[Any, 
     with contextlib.ExitStack() as stack:
         for optimizer in optimizers_of(model).values():
             marking = {"apply": functools.partial(mark, optimizer)}
-            stack.enter_context(adapter.changed(optimizer, marking))
+            stack.enter_context(overriding.changed(optimizer, marking))
         logs = step(data)
     if len(updates) != 1:
         raise NotDivisibleError(
@@ -88,7 +88,7 @@ def without_update(model: keras.Model, step: Callable, data: Any) -> tuple[Any, 
     (update,) = updates
     if update.graph is not tf.compat.v1.get_default_graph():
         raise NotDivisibleError("the model's train_step applies gradients in a condition or a loop")
-    trained = adapter.trained_by(update.optimizer)
+    trained = optimizer_adapter.trained_by(update.optimizer)
     changed = [_of_tensorflow(variable) for variable in (*trained, *update.optimizer.variables)]
     if used := graph_effects.first_used(update.graph, update.position, changed):
         raise NotDivisibleError(f"the model's train_step uses {used!r} after the update")

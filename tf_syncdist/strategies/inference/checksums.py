@@ -10,7 +10,7 @@ import tensorflow as tf
 
 from tf_syncdist.hashing import stable_hash
 from tf_syncdist.keras_hooks.script_checks import training_settings
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import layer_adapter, variable_adapter
 
 # Above this size, TensorFlow's faster hash makes up for the cost of calling an operation.
 _SMALL_BYTES = 2**17
@@ -42,8 +42,8 @@ def model_checksum(model: keras.Model, evaluates: bool) -> int:
     """Returns a checksum of a model's weights, layers and, if it `evaluates`, losses."""
     return stable_hash(
         [
-            [type(layer).__name__ for layer in adapter.all_layers(model)],
-            [checksum(adapter.components(v.value)[0].read_value()) for v in model.weights],
+            [type(layer).__name__ for layer in layer_adapter.all_layers(model)],
+            [checksum(variable_adapter.components(v.value)[0].read_value()) for v in model.weights],
             list(training_settings.of_inference(model, evaluates).values()),
         ]
     )

@@ -11,7 +11,7 @@ from tf_syncdist.hashing import stable_hash
 from tf_syncdist.keras_hooks.fit_hooks import FitHooks
 from tf_syncdist.strategies.inference import checksums
 from tf_syncdist.strategies.inference.windows import Windows
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import overriding
 from tf_syncdist.worker.evaluation.shard_exchange import ShardExchange, ShardResults
 
 _OTHER_MODEL = (
@@ -59,12 +59,12 @@ class DividedLoop(abc.ABC):
         """
         self._function = getattr(self._model, self.function_name)
         attributes = {self.function_name: function, **others}
-        self._replacements.enter_context(adapter.changed(self._model, attributes))
+        self._replacements.enter_context(overriding.changed(self._model, attributes))
 
     def _offer(self, batches: list[Any]) -> bool:
         """Hands Keras' next batches to sharded inference; returns `False` if it is not in use."""
         # A trace caches its loss analysis with the model's own function.
-        with adapter.changed(self._model, {self.function_name: self._function}):
+        with overriding.changed(self._model, {self.function_name: self._function}):
             if self._windows is None and self._exchange.is_open:
                 self._begin(batches)
             if self._windows is not None:

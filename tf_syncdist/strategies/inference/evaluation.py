@@ -10,7 +10,7 @@ import tensorflow as tf
 
 from tf_syncdist.propagation.variable_names import unnumbered
 from tf_syncdist.strategies.inference.divided_loop import DividedLoop
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import layer_adapter, variable_adapter
 from tf_syncdist.worker.evaluation.metric_shards import MetricShards
 from tf_syncdist.worker.evaluation.metric_states import MetricStates
 
@@ -28,7 +28,7 @@ class DividedEvaluation(DividedLoop):
 
     def run(self, arguments: dict[str, Any]) -> Any:
         def begin(logs: Any = None) -> None:
-            self._replace(self._step, **{adapter.METRICS_OR_LOGS: self._final_logs})
+            self._replace(self._step, **{layer_adapter.METRICS_OR_LOGS: self._final_logs})
 
         last = keras.callbacks.LambdaCallback(on_test_begin=begin)
         callbacks = [*tf.nest.flatten(arguments["callbacks"] or []), last]
@@ -43,7 +43,7 @@ class DividedEvaluation(DividedLoop):
     def _final_logs(self, logs: Any) -> Any:
         self._end()
         if self._windows is None:
-            return getattr(self._model, adapter.METRICS_OR_LOGS)(logs)
+            return getattr(self._model, layer_adapter.METRICS_OR_LOGS)(logs)
         return self._shards.logs(self._hooks.worker.epochs)
 
     def _inspect(self, batches: list[Any]) -> tuple[str, Any]:
@@ -59,7 +59,7 @@ class DividedEvaluation(DividedLoop):
         # Some metrics create their variables only when the step is traced.
         why_not = states.inspect_step(model, batch)
         why_not = states.inspect(model) or why_not
-        if not all(adapter.is_sync_on_read(v.value) for v in model.metrics_variables):
+        if not all(variable_adapter.is_sync_on_read(v.value) for v in model.metrics_variables):
             why_not = why_not or "a metric was created outside of `strategy.scope()`"
         if states.is_random:
             why_not = why_not or "the model draws random numbers during evaluation"

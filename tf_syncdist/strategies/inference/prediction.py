@@ -13,7 +13,7 @@ from tf_syncdist.keras_hooks import keras_call
 from tf_syncdist.keras_hooks.fit_hooks import FitHooks
 from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.strategies.inference.divided_loop import DividedLoop
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import input_adapter
 from tf_syncdist.tf_internals.graph_analysis import graph_effects
 from tf_syncdist.worker.evaluation import metric_states
 from tf_syncdist.worker.evaluation.shard_exchange import ShardExchange, ShardResults
@@ -79,7 +79,7 @@ class DividedPrediction(DividedLoop):
 
         Keras would trace a new pipeline and copy all arrays in each call, on every worker.
         """
-        arrays = adapter.ArrayDataAdapter(call.data, batch_size=call.batch_size)
+        arrays = input_adapter.ArrayDataAdapter(call.data, batch_size=call.batch_size)
         with keras_call.in_progress(call), self._hooks.around(call):
             self._model.make_predict_function()
             self._function = self._model.predict_function

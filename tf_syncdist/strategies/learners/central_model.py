@@ -16,7 +16,7 @@ from tf_syncdist.step.common_variables import CommonState, optimizer_variables
 from tf_syncdist.step.runtime.divergence import VariableKey
 from tf_syncdist.step.traced_step import TracedStep
 from tf_syncdist.strategies.learners.learners import Learners, LearnerStep, LearnerTracer
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import variable_adapter
 from tf_syncdist.tf_internals import variables as vars_lib
 from tf_syncdist.tf_internals.variables import Spec, VariableRegistry, untraced
 
@@ -88,7 +88,7 @@ class CentralModel:
                 return tf.Variable(tf.zeros(shape, dtype), trainable=False, name=name)
 
         made = untraced(make)
-        found = adapter.components(made)[0]
+        found = variable_adapter.components(made)[0]
         # Keep the distributed variable alive; nothing else references it.
         found.distributed = made
         return found
@@ -142,7 +142,7 @@ class CentralModel:
         compute: Callable[[], Any] = lambda: None,
     ) -> Any:
         """Builds one averaging round, whose all-reduce overlaps with the steps in `compute`."""
-        central = [adapter.components(v)[0] for v in variables]
+        central = [variable_adapter.components(v)[0] for v in variables]
         before = [z.read_value() for z in central]
         # The correction of each learner. The sums below use subtraction, because TensorFlow fuses
         # additions into one op whose order depends on memory reuse, which is not bit-reproducible.

@@ -19,7 +19,7 @@ from tf_syncdist.data.learner_input import learner_batches
 from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.mixing import tuning
 from tf_syncdist.strategies.learners.learners import LearnerTracer
-from tf_syncdist.tf_internals import adapter, devices
+from tf_syncdist.tf_internals import devices, layer_adapter, variable_adapter
 from tf_syncdist.tf_internals import variables as vars_lib
 from tf_syncdist.tf_internals.lifted_functions import Lifted
 from tf_syncdist.transport.collectives.description import Collective
@@ -91,7 +91,7 @@ def _gathered(session: Session, mine: list[float]) -> list[list[float]]:
 
 def _tried(runs: LearnerTracer, model: keras.Model, batch: Any) -> list[float]:
     """Returns examples per second with 1, 2, ... learners on a device."""
-    adapter.build(model, batch)
+    layer_adapter.build(model, batch)
     model.train_function = None
     model.make_train_function()
     shape = tf.nest.flatten(batch)[0].shape
@@ -99,7 +99,7 @@ def _tried(runs: LearnerTracer, model: keras.Model, batch: Any) -> list[float]:
     runs.tried, learners = {}, runs.learners
     # Tracing creates the variables without training. A central model needs two learners.
     learners.per_device = 2
-    batches = adapter.per_replica([batch] * learners.count)
+    batches = variable_adapter.per_replica([batch] * learners.count)
     run = tf.function(runs.strategy.run, autograph=False)
     with contextlib.suppress(tf.errors.ResourceExhaustedError):
         run.get_concrete_function(model.train_step, (batches,))

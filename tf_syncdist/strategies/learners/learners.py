@@ -24,7 +24,7 @@ from tf_syncdist.step.step_capabilities import capabilities_of
 from tf_syncdist.step.step_tracing import StepTracer, TracerHost
 from tf_syncdist.step.traced_step import TracedStep, Updates
 from tf_syncdist.step.update import UpdateSequence
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import graph_adapter, optimizer_adapter, variable_adapter
 from tf_syncdist.tf_internals import variables as vars_lib
 from tf_syncdist.tf_internals.graph_analysis import graph_effects, update_rules
 from tf_syncdist.transport.session.state_transfer import Spec
@@ -60,13 +60,17 @@ class LearnerStep:
         self.written = registry.containers(v for v in function.graph.variables if writes[id(v)])
         trained = {id(v) for _, variables in updates for v in variables}
         # Moving averages (EMA) replace the weights at the end of `fit`.
-        averages = {id(v.value) for optimizer, _ in updates for v in adapter.averages_of(optimizer)}
+        averages = {
+            id(v.value)
+            for optimizer, _ in updates
+            for v in optimizer_adapter.averages_of(optimizer)
+        }
         averages |= {id(v) for v in filter(vars_lib.is_kept, self.written) if self._is_mean(v)}
         self.trained = [v for v in self.written if id(v) in trained]
         self.statistics = [v for v in self.written if id(v) in averages - trained]
 
     def _is_mean(self, variable: tf.Variable) -> bool:
-        rule = self.rules.get(id(adapter.components(variable)[0]))
+        rule = self.rules.get(id(variable_adapter.components(variable)[0]))
         return combining.of_state(variable, rule) is combining.Combination.MEAN
 
 
@@ -80,7 +84,9 @@ class MixedVariables:
     def __init__(self, step: LearnerStep) -> None:
         common = [*step.trained, *step.statistics]
         # Keras' variable paths, such as "sequential/dense/kernel".
-        trained = [v for optimizer, _ in step.updates for v in adapter.trained_by(optimizer)]
+        trained = [
+            v for optimizer, _ in step.updates for v in optimizer_adapter.trained_by(optimizer)
+        ]
         names = {id(v.value): v.path for v in trained}
         specs = zip(common, vars_lib.specs(common, names), strict=True)
         self.specs: list[Spec] = [(name, wire_dtype(v).name, s) for v, (name, _, s) in specs]
@@ -114,7 +120,7 @@ class MixedVariables:
 
         They are flat arrays, in the dtypes in which they are sent.
         """
-        variables = self.own if own else [adapter.components(v)[0] for v in self._common]
+        variables = self.own if own else [variable_adapter.components(v)[0] for v in self._common]
         return [tf.cast(v.read_value(), wire_dtype(v)).numpy().reshape(-1) for v in variables]
 
     def assign(self, values: Sequence[np.ndarray], own: bool) -> None:
@@ -122,7 +128,7 @@ class MixedVariables:
         for variable, copy, value in zip(self._common, self.own, values, strict=True):
             shaped = tf.cast(value.reshape(variable.shape), variable.dtype)
             # Assigning the component bypasses the hooks that detect the user's writes.
-            adapter.components(variable)[0].assign(shaped)
+            variable_adapter.components(variable)[0].assign(shaped)
             if own:
                 copy.assign(shaped)
 
@@ -145,7 +151,7 @@ class Learners:
     def forget(self) -> None:
         """Drops the local replicas' variable copies; the next trace recreates them."""
         for variable in self._worker.registry.alive():
-            variable.copies = variable.copies[: adapter.is_sync_on_read(variable)]
+            variable.copies = variable.copies[: variable_adapter.is_sync_on_read(variable)]
 
     def device_of(self, learner: int) -> str:
         return self._devices[learner % len(self._devices)]
@@ -174,7 +180,7 @@ class Learners:
 
         def make() -> None:
             for variable in step.written:
-                first = () if id(variable) in common else adapter.components(variable)[:1]
+                first = () if id(variable) in common else variable_adapter.components(variable)[:1]
                 there = variable.copies or first
                 missing = range(len(there), self.count)
                 variable.copies = (*there, *(copy(variable, n) for n in missing))
@@ -184,7 +190,8 @@ class Learners:
     def captured(self, step: LearnerStep, learner: int) -> list[tf.Tensor]:
         """Returns a step's captured inputs, with one local replica's variables substituted."""
         instead = {
-            id(adapter.components(v)[0].handle): v.copies[learner].handle for v in step.written
+            id(variable_adapter.components(v)[0].handle): v.copies[learner].handle
+            for v in step.written
         }
         return [instead.get(id(t), t) for t in step.function.captured_inputs]
 
@@ -195,7 +202,7 @@ class Learners:
         """
         apart, length, size = [0.0] * self.count, 0.0, 0
         for variable in filter(lambda v: v.trainable, self._copied()):
-            model = adapter.components(variable)[0].numpy().astype(np.float64)
+            model = variable_adapter.components(variable)[0].numpy().astype(np.float64)
             length += float(np.sum(model**2))
             size += model.size
             for number, copy in enumerate(variable.copies):
@@ -212,11 +219,11 @@ class Learners:
     def _copied(self) -> list[tf.Variable]:
         """Returns the non-metric variables of which each local model replica has a copy."""
         there = self._worker.registry.alive()
-        return [v for v in there if v.copies and not adapter.is_sync_on_read(v)]
+        return [v for v in there if v.copies and not variable_adapter.is_sync_on_read(v)]
 
     def _first_value(self, variable: tf.Variable, number: int) -> Any:
-        value = adapter.components(variable)[0].read_value()
-        if number and adapter.is_sync_on_read(variable):
+        value = variable_adapter.components(variable)[0].read_value()
+        if number and variable_adapter.is_sync_on_read(variable):
             return tf.zeros_like(value)
         if number and vars_lib.is_random_state(variable):
             # Give each learner in the job a distinct random state.
@@ -278,7 +285,7 @@ class LearnerTracer(StepTracer):
         arguments, each learner takes its part.
         """
         parts = _parts((args, kwargs))
-        given = [adapter.select_replica(n, (args, kwargs)) for n in range(parts or 1)]
+        given = [variable_adapter.select_replica(n, (args, kwargs)) for n in range(parts or 1)]
         tensors = [
             [t for t in tf.nest.flatten(g, expand_composites=True) if _is_tensor(t)] for g in given
         ]
@@ -292,8 +299,10 @@ class LearnerTracer(StepTracer):
                     "call `super().apply`, or use SyncReplicasStrategy"
                 )
             with tf.control_dependencies(self._mixer.before_test()):
-                found = [adapter.call_with(function, t, function.captured_inputs) for t in tensors]
-            return adapter.per_replica(found) if parts else found[0]
+                found = [
+                    graph_adapter.call_with(function, t, function.captured_inputs) for t in tensors
+                ]
+            return variable_adapter.per_replica(found) if parts else found[0]
         used = self.registry.containers(function.graph.variables)
         combining.check_rows_stay(used, self._mixer.why_rows_move())
         learners = self.learners
@@ -311,11 +320,11 @@ class LearnerTracer(StepTracer):
                 captured = learners.captured(step, number)
                 with tf.device(learners.device_of(number)):
                     own = tensors[number % len(tensors)]
-                    found.append(adapter.call_with(function, own, captured))
+                    found.append(graph_adapter.call_with(function, own, captured))
             for variable in step.statistics:
                 mean = tf.reduce_mean(tf.stack([c.read_value() for c in variable.copies]), axis=0)
-                adapter.components(variable)[0].assign(mean, read_value=False)
-            return found[0] if learners.count == 1 else adapter.per_replica(found)
+                variable_adapter.components(variable)[0].assign(mean, read_value=False)
+            return found[0] if learners.count == 1 else variable_adapter.per_replica(found)
 
         if self.site is not None:
             self.site.updates = list(step.updates)
@@ -358,12 +367,14 @@ class LearnerTracer(StepTracer):
             return super()._as_sent(value)
         flat = tf.reshape(value, [-1])
         spec = tf.TensorSpec([-(-value.shape.num_elements() // int8_blocks.VALUES)], _BLOCKS)
-        return adapter.call_python(lambda v: [int8_blocks.encode(v)], [flat], [spec])[0]
+        return graph_adapter.call_python(lambda v: [int8_blocks.encode(v)], [flat], [spec])[0]
 
     def _as_summed(self, result: tf.Tensor, value: tf.Tensor) -> tf.Tensor:
         if result.dtype != _BLOCKS:
             return super()._as_summed(result, value)
-        (flat,) = adapter.call_python(lambda b: [int8_blocks.decode(b)], [result], [tf.float32])
+        (flat,) = graph_adapter.call_python(
+            lambda b: [int8_blocks.decode(b)], [result], [tf.float32]
+        )
         return tf.reshape(flat[: value.shape.num_elements()], value.shape)
 
     # Hooks.

@@ -9,7 +9,7 @@ import tensorflow as tf
 
 from tf_syncdist.data.batches import rows
 from tf_syncdist.data.batches.rows import Part
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import variable_adapter
 from tf_syncdist.worker.membership import say
 from tf_syncdist.worker.worker import Worker
 
@@ -41,7 +41,7 @@ class MemoryGuard:
         """Calls `step` with this worker's part of a batch, or with as much of it as fits."""
         if not isinstance(part, Part):
             return step(part)
-        extent = adapter.select_replica(0, part.extent).shape[0]
+        extent = variable_adapter.select_replica(0, part.extent).shape[0]
         self.batch_size = max(self.batch_size, extent)
         worker, shares = self._worker, self._worker.session.worker_shares
         fraction = shares[worker.role.task_index] / sum(shares) if shares else 0.0
@@ -65,8 +65,10 @@ class MemoryGuard:
 
         if (devices := len(_sizes(part))) == 1:
             return part._replace(batch=first_rows(part.batch))
-        pieces = [first_rows(adapter.select_replica(n, part.batch)) for n in range(devices)]
-        return part._replace(batch=adapter.per_replica(pieces))
+        pieces = [
+            first_rows(variable_adapter.select_replica(n, part.batch)) for n in range(devices)
+        ]
+        return part._replace(batch=variable_adapter.per_replica(pieces))
 
     def is_untried(self, size: int) -> bool:
         return size > max(self._worked, default=0)
@@ -119,8 +121,8 @@ class _Attempts:
             say(self._cannot_repeat(size))
 
     def _metric_copies(self) -> list[tf.Variable]:
-        metrics = filter(adapter.is_sync_on_read, self._worker.registry.alive())
-        return [copy for metric in metrics for copy in adapter.components(metric)]
+        metrics = filter(variable_adapter.is_sync_on_read, self._worker.registry.alive())
+        return [copy for metric in metrics for copy in variable_adapter.components(metric)]
 
     def _restore_metrics(self, saved: _SavedMetrics | None) -> bool:
         """Removes a failed attempt from the metrics; returns whether all of them had been saved.
@@ -156,4 +158,6 @@ class _Attempts:
 def _sizes(part: Part) -> list[int]:
     """Returns the number of examples on each device."""
     devices = range(len(getattr(part.share, "values", [None])))
-    return [rows.size_of_arrays(adapter.select_replica(n, part.batch)) or 0 for n in devices]
+    return [
+        rows.size_of_arrays(variable_adapter.select_replica(n, part.batch)) or 0 for n in devices
+    ]

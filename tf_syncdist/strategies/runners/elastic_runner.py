@@ -15,7 +15,7 @@ from tf_syncdist.strategies.runners.request import StepRequest
 from tf_syncdist.strategies.runners.step_compiler import StepCompiler
 from tf_syncdist.strategies.runners.step_executor import StepExecutor
 from tf_syncdist.strategies.runners.step_losses import StepLosses
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import graph_adapter
 from tf_syncdist.tf_internals.variables import is_batch_statistic
 
 
@@ -39,7 +39,7 @@ class ElasticRunner:
     def run(self, request: StepRequest) -> Any:
         # 1. Plan the loss. Each piece counts as a replica.
         with self.losses.planned(request) as weighting:
-            if adapter.is_tf_function(request.fn):
+            if graph_adapter.is_tf_function(request.fn):
                 return self.executor.run_inside_function(request)
 
             # 2. Build the function to trace, for one piece.

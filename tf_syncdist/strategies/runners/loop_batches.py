@@ -14,7 +14,7 @@ import tensorflow as tf
 
 from tf_syncdist.data.job_inputs import describe_own
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import graph_adapter, variable_adapter
 from tf_syncdist.transport.wire.messages import INPUT_BRANCHES, LOOP_ARGUMENTS
 
 # The first steps are compared, and then one in each interval, because another loop may follow.
@@ -41,7 +41,7 @@ class LoopBatches:
         self._eager_steps = 0
         self._has_update = False
         with tf.init_scope(), tf.device("/CPU:0"):
-            self._graph_steps = adapter.plain_variable(0, dtype=tf.int64, trainable=False)
+            self._graph_steps = variable_adapter.plain_variable(0, dtype=tf.int64, trainable=False)
 
     @contextlib.contextmanager
     def comparing(self, arguments: Any) -> Iterator[None]:
@@ -63,7 +63,7 @@ class LoopBatches:
         elif tensors := list(filter(tf.is_tensor, _arrays_in(arguments))):
 
             def report() -> None:
-                adapter.call_python(self._report, tensors, [])
+                graph_adapter.call_python(self._report, tensors, [])
 
             with tf.device("/CPU:0"):
                 is_due = _is_due(self._graph_steps.assign_add(1))
@@ -88,7 +88,7 @@ def _is_due(step: Any) -> Any:
 def _arrays_in(arguments: Any) -> list[Any]:
     """Returns the tensors and arrays in the arguments of the first local replica."""
     arrays = []
-    for leaf in tf.nest.flatten(adapter.select_replica(0, arguments)):
+    for leaf in tf.nest.flatten(variable_adapter.select_replica(0, arguments)):
         if isinstance(leaf, tf.RaggedTensor | tf.SparseTensor):
             arrays += tf.nest.flatten(leaf, expand_composites=True)
         elif isinstance(leaf, tf.Tensor) and leaf.dtype.is_numpy_compatible:

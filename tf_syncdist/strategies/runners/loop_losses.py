@@ -18,7 +18,7 @@ import tensorflow as tf
 
 from tf_syncdist.loss_weighting import derivatives
 from tf_syncdist.step import clipping, table_rows
-from tf_syncdist.tf_internals import adapter, op_hooks
+from tf_syncdist.tf_internals import graph_adapter, layer_adapter, op_hooks
 from tf_syncdist.tf_internals.known_code.stock_optimizers import may_read_local_gradients
 from tf_syncdist.tf_internals.replacing import replaced_here
 from tf_syncdist.tf_internals.replicas import current_tracer
@@ -74,7 +74,7 @@ class LoopChecks:
         if self._replicas() < 2 or (tf.executing_eagerly() and self._eager_steps >= _EAGER_STEPS):
             return step
 
-        @adapter.own_code
+        @graph_adapter.own_code
         def call(*args: Any, **kwargs: Any) -> Any:
             with _StepWatcher(int(self._replicas()), self._on_update).watching():
                 return step(*args, **kwargs)
@@ -150,7 +150,7 @@ class _StepWatcher:
             op_hooks.around_eager_operations(_FOLLOWED.__contains__, self._execute),
             replaced_here(tf.GradientTape, "gradient", self._gradient),
             replaced_here(keras.optimizers.Optimizer, "apply", self._apply),
-            replaced_here(adapter.LOSSES, adapter.SCALE_LOSS, self._scale_loss),
+            replaced_here(layer_adapter.LOSSES, layer_adapter.SCALE_LOSS, self._scale_loss),
         ):
             yield
 
@@ -238,7 +238,7 @@ class _StepWatcher:
             terms |= self._of(table_rows.values_of(gradient)) & _Term.NONLINEAR_GRADIENT
         self._on_update(optimizer, terms)
         # Keras' optimizers rely on AutoGraph, which this wrapper hides from them.
-        return adapter.convert(original)(optimizer, *args, **kwargs)
+        return graph_adapter.convert(original)(optimizer, *args, **kwargs)
 
 
 def _is_nonlinear_in_gradient(op_type: str, given: list[_Term]) -> bool:

@@ -10,7 +10,7 @@ from tf_syncdist.strategies.runners.request import StepRequest
 from tf_syncdist.strategies.runners.step_compiler import StepCompiler
 from tf_syncdist.strategies.runners.step_executor import StepExecutor
 from tf_syncdist.strategies.runners.step_losses import StepLosses
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import graph_adapter
 
 
 @dataclasses.dataclass(frozen=True)
@@ -26,7 +26,7 @@ class ReplicaRunner:
     def run(self, request: StepRequest) -> Any:
         # 1. Plan the loss, so that the replicas' weighted gradients sum to that of one process.
         with self.executor.announcing_trace(), self.losses.planned(request) as weighting:
-            if adapter.is_tf_function(request.fn):
+            if graph_adapter.is_tf_function(request.fn):
                 return self.executor.run_inside_function(request)
 
             # 2. Build the function to trace: forward pass, backward pass and `optimizer.apply`.

@@ -13,7 +13,7 @@ from tf_syncdist.data.batches.rows import KeyedBatch, Part
 from tf_syncdist.data.elastic_batches import Preparer, Unprepared
 from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.step.trace_keys import GeneralTrace
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import graph_adapter, variable_adapter
 
 # TensorFlow's own `Strategy.run`: calls a function with `args` and `kwargs` on each local device.
 CallOnDevices = Callable[[Callable, tuple, dict], Any]
@@ -88,7 +88,9 @@ class StepInput:
         share = 1.0
         if read_share is not None:
             spec = tf.TensorSpec((), tf.float32)
-            (share,) = adapter.call_python(lambda: [np.array(read_share(), np.float32)], [], [spec])
+            (share,) = graph_adapter.call_python(
+                lambda: [np.array(read_share(), np.float32)], [], [spec]
+            )
         part = Part(self.batch, share, 0)
         if devices > 1:
             part = rows.for_devices(part, devices)
@@ -128,7 +130,7 @@ class StepRequest:
     def replica_batch(self, batch: Any) -> Any:
         """Returns tensors or specs that describe what one replica gets of `batch`."""
         if not isinstance(batch, Unprepared):
-            return adapter.select_replica(0, batch)
+            return variable_adapter.select_replica(0, batch)
         assert self.preparer is not None
         return self.preparer.spec
 

@@ -17,7 +17,7 @@ from tf_syncdist.loss_weighting.replica_weighting import ReplicaWeighting, Unkno
 from tf_syncdist.step.step_tracing import StepTracer
 from tf_syncdist.step.update import sums_gradients_first
 from tf_syncdist.strategies.runners.request import StepKind, StepRequest
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import graph_adapter, layer_adapter, variable_adapter
 from tf_syncdist.tf_internals.known_code.stock_steps import StaticSizeNeededError, is_stock_step
 from tf_syncdist.tf_internals.variables import optimizers_of
 from tf_syncdist.worker.metrics.whole_batch_metrics import with_whole_batches
@@ -69,7 +69,7 @@ class StepLosses:
 
     def corrected(self, fn: Callable) -> Callable:
         """Returns a replica function that applies the plan to `fn`. Call it within `planned`."""
-        return loss_hooks.with_plan(self._tracer, adapter.convert(fn))
+        return loss_hooks.with_plan(self._tracer, graph_adapter.convert(fn))
 
     def _replicas(self, call: KerasCall) -> int:
         tracer = self._tracer
@@ -123,7 +123,7 @@ class StepLosses:
             return None
         batch, static_size = _batch_to_analyze(request, call, int(replicas))
         kind = "train" if call.trains else "predict" if "predict" in call.method else "test"
-        step = adapter.convert(request.fn)
+        step = graph_adapter.convert(request.fn)
         plan = planning.plan_of(
             tracer, model, kind, step, batch, replicas, static_size, call.has_own_shapes
         )
@@ -182,7 +182,9 @@ def _batch_to_analyze(
 
 
 def _static_global_size(kind: StepKind, call: KerasCall, batch: Any, replicas: int) -> int | None:
-    own = batch.source if isinstance(batch, Unprepared) else adapter.select_replica(0, batch)
+    own = (
+        batch.source if isinstance(batch, Unprepared) else variable_adapter.select_replica(0, batch)
+    )
     size = rows.static_size(own)
     if size is None:
         return call.static_batch_size
@@ -203,7 +205,7 @@ def _all_reduces_directly(request: StepRequest, call: KerasCall, planned: StepPl
 
 
 def _uses_float16(model: keras.Model) -> bool:
-    return any(layer.compute_dtype == "float16" for layer in adapter.all_layers(model))
+    return any(layer.compute_dtype == "float16" for layer in layer_adapter.all_layers(model))
 
 
 def _has_narrow_gradients(model: keras.Model) -> bool:

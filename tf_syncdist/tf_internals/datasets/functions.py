@@ -11,7 +11,14 @@ from typing import Any
 
 import tensorflow as tf
 
-from tf_syncdist.tf_internals import adapter, graph_parts, op_types, subgraphs
+from tf_syncdist.tf_internals import (
+    graph_adapter,
+    graph_parts,
+    input_adapter,
+    op_types,
+    subgraphs,
+    variable_adapter,
+)
 from tf_syncdist.tf_internals.variables import is_random_state
 
 # Datasets that take their seeds as inputs; other random operations have them as attributes.
@@ -94,7 +101,9 @@ class DatasetFunction:
     @property
     def captures_generator(self) -> list[bool]:
         """For each captured tensor, whether it is the state of a random generator."""
-        handles = {id(c.handle) for v in self.generator_states for c in adapter.components(v)}
+        handles = {
+            id(c.handle) for v in self.generator_states for c in variable_adapter.components(v)
+        }
         return [id(tensor) in handles for tensor in self._traced.captured_inputs]
 
     @functools.cached_property
@@ -151,7 +160,7 @@ class DatasetFunction:
         handles = {
             id(component.handle): new.handle
             for old, new in zip(self.generator_states, states, strict=False)
-            for component in adapter.components(old)
+            for component in variable_adapter.components(old)
         }
         made.captures = [handles.get(id(tensor), tensor) for tensor in self.captures]
         suffix = f"_copy_{next(_copy_numbers)}"
@@ -166,14 +175,17 @@ class DatasetFunction:
                     called.name += suffix
                 edit(definition, node)
             made._definitions.append(definition)
-        made._kept = [*states, *(adapter.register_function(d, None) for d in made._definitions)]
+        made._kept = [
+            *states,
+            *(graph_adapter.register_function(d, None) for d in made._definitions),
+        ]
         return made
 
     def __call__(self, element: Any) -> Any:
         """Applies the function to an element, eagerly or in the graph that is being traced."""
-        tensors = adapter.to_flat_tensors(self.input_spec, element)
+        tensors = input_adapter.to_flat_tensors(self.input_spec, element)
         if self._definitions is None:
-            return adapter.from_flat_tensors(self.output_spec, self._traced(*tensors))
+            return input_adapter.from_flat_tensors(self.output_spec, self._traced(*tensors))
         if not tf.executing_eagerly():
             # The caller's graph has to contain the functions, or it cannot be inspected or copied.
             library = tf.compat.v1.GraphDef(library={"function": self._definitions})
@@ -183,7 +195,7 @@ class DatasetFunction:
             Tout=[tensor.dtype for tensor in self.graph.outputs],
             f=self.name,
         )
-        return adapter.from_flat_tensors(self.output_spec, results)
+        return input_adapter.from_flat_tensors(self.output_spec, results)
 
     def _all_definitions(self) -> list[Any]:
         """Returns the definitions of the function and its inner functions, in the order of use."""
@@ -258,7 +270,7 @@ def fix_inner_order(cycle_lengths: Mapping[int, int], is_sequential: bool) -> Ed
 
 def _takes_seeds(node: Any) -> bool:
     # Attributes that have their default value may be left out of a definition.
-    definition = adapter.op_definition(node.op)
+    definition = graph_adapter.op_definition(node.op)
     return definition is not None and any(each.name == "seed2" for each in definition.attr)
 
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import tensorflow as tf
 
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import input_adapter
 
 # The threads of a dropped iterator usually end within a millisecond.
 _END_SECONDS = 0.2
@@ -66,7 +66,7 @@ def start_thread(work: Callable[[], None]) -> threading.Thread:
     return thread
 
 
-class _ObservedIterator(adapter.OwnedIterator):  # type: ignore[name-defined]
+class _ObservedIterator(input_adapter.OwnedIterator):  # type: ignore[name-defined]
     """Reports when it is exhausted or dropped, and may refuse to be saved."""
 
     on_exhausted: Callable[[], None]
@@ -112,7 +112,7 @@ class _ObservedIterator(adapter.OwnedIterator):  # type: ignore[name-defined]
         on_dropped()
 
 
-class _DevicesIterator(adapter.DistributedIterator):  # type: ignore[name-defined]
+class _DevicesIterator(input_adapter.DistributedIterator):  # type: ignore[name-defined]
     """TensorFlow's iterator for several devices."""
 
     def __del__(self) -> None:

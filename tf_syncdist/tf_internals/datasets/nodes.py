@@ -11,7 +11,7 @@ from typing import Any
 
 import tensorflow as tf
 
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import input_adapter
 from tf_syncdist.tf_internals.datasets import resources
 from tf_syncdist.tf_internals.datasets.functions import INTERLEAVE_OPS, DatasetFunction
 
@@ -404,7 +404,7 @@ def _other_arguments(node: tf.data.Dataset) -> dict[str, Any]:
             "padding_values": tf.nest.flatten(node._padding_values),
         }
     if name == "Scan":
-        state = adapter.to_flat_tensors(node._state_structure, node._initial_state)
+        state = input_adapter.to_flat_tensors(node._state_structure, node._initial_state)
         return {"initial_state": state, "preserve_cardinality": True}
     return {}
 

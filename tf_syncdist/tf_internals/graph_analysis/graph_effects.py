@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 import tensorflow as tf
 
-from tf_syncdist.tf_internals import adapter, op_hooks, op_types, subgraphs
+from tf_syncdist.tf_internals import graph_adapter, op_hooks, op_types, subgraphs, variable_adapter
 from tf_syncdist.tf_internals.graph_analysis import update_rules
 from tf_syncdist.tf_internals.graph_analysis.update_rules import EXCHANGE_NAME
 
@@ -36,7 +36,7 @@ def count_writes(function: Any) -> Counter[int]:
 
 def handles_of(graph: tf.Graph, variables: Iterable[tf.Variable]) -> dict[int, tf.Variable]:
     """Returns the graph's tensors, by their identity, through which it reaches variables."""
-    by_handle = {id(c.handle): v for v in variables for c in adapter.components(v)}
+    by_handle = {id(c.handle): v for v in variables for c in variable_adapter.components(v)}
     return {
         id(inner): by_handle[id(outer)] for outer, inner in graph.captures if id(outer) in by_handle
     }
@@ -120,7 +120,7 @@ def ordering_calls() -> contextlib.AbstractContextManager:
             previous, latest[op.graph] = latest.get(op.graph), op
             if previous is not None and previous not in op.control_inputs:
                 # The operation had to exist before its functions could be inspected.
-                getattr(op, adapter.ADD_CONTROL_INPUT)(previous)
+                getattr(op, graph_adapter.ADD_CONTROL_INPUT)(previous)
         return op
 
     return op_hooks.in_graphs(create_in_order)

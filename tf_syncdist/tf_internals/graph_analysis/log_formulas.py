@@ -10,7 +10,7 @@ from typing import Any
 
 import tensorflow as tf
 
-from tf_syncdist.tf_internals import adapter, graph_parts, op_types
+from tf_syncdist.tf_internals import graph_adapter, graph_parts, op_types, variable_adapter
 
 
 @dataclasses.dataclass(frozen=True)
@@ -39,7 +39,7 @@ def flattened(logs: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
 
 def sources_of(logs: Any, graph: tf.Graph, variables: Sequence[tf.Variable]) -> LogSources:
     """Classifies the `logs` that a step traced in `graph` returns; `variables` are the metrics'."""
-    by_handle = {id(copy.handle): v for v in variables for copy in adapter.components(v)}
+    by_handle = {id(copy.handle): v for v in variables for copy in variable_adapter.components(v)}
     handles = {
         inner.name: by_handle[id(outer)]
         for outer, inner in graph.captures
@@ -72,7 +72,7 @@ def _formula(
 ) -> Callable[[], tf.Tensor]:
     @tf.function(autograph=False)
     def compute(values: dict[str, tf.Tensor]) -> tf.Tensor:
-        return graph_parts.emit(adapter.FuncGraph("logs"), nodes, None, values, [result])[0]
+        return graph_parts.emit(graph_adapter.FuncGraph("logs"), nodes, None, values, [result])[0]
 
     def evaluate() -> tf.Tensor:
         # An eager read of a metric variable returns its value over all workers.

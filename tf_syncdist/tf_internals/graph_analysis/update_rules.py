@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import tensorflow as tf
 
-from tf_syncdist.tf_internals import adapter, graph_parts, op_types
+from tf_syncdist.tf_internals import graph_parts, op_types, variable_adapter
 from tf_syncdist.tf_internals.variables import VariableRegistry, is_kept, is_local
 
 
@@ -100,7 +100,7 @@ def unreduced_state(
         if is_kept(v)
         and not is_local(v)
         and v.aggregation is tf.VariableAggregation.NONE
-        and (rule := rules.get(id(adapter.components(v)[0]))) is not None
+        and (rule := rules.get(id(variable_adapter.components(v)[0]))) is not None
         and not (rule is _AVERAGED and v.dtype.is_floating)
     ]
     return _written_from_batch(function, used, candidates)
@@ -109,11 +109,11 @@ def unreduced_state(
 def _written_from_batch(
     function: Any, used: Sequence[tf.Variable], candidates: Sequence[tf.Variable]
 ) -> list[tf.Variable]:
-    first = {id(adapter.components(v)[0]): v for v in candidates}
+    first = {id(variable_adapter.components(v)[0]): v for v in candidates}
     if not first or not first.keys() & writes_of(function, function.graph.variables).keys():
         return []
-    local = [adapter.components(v)[0] for v in used if is_local(v)]
-    watched = [*local, *(adapter.components(v)[0] for v in candidates)]
+    local = [variable_adapter.components(v)[0] for v in used if is_local(v)]
+    watched = [*local, *(variable_adapter.components(v)[0] for v in candidates)]
     depends_on = _read(function, watched, (), follows=True).depends_on
     apart = {_OWN, *map(id, local)}
     while more := {v for v, on in depends_on.items() if on & apart} - apart:
@@ -164,8 +164,12 @@ def of_kept(
     The keys are the ids of each variable's first per-device copy.
     """
     owned_ids, used = {id(v) for v in owned}, registry.containers(function.graph.variables)
-    metrics = [adapter.components(v)[0] for v in used if adapter.is_sync_on_read(v)]
-    kept = [adapter.components(v)[0] for v in used if is_kept(v) and id(v) not in owned_ids]
+    metrics = [
+        variable_adapter.components(v)[0] for v in used if variable_adapter.is_sync_on_read(v)
+    ]
+    kept = [
+        variable_adapter.components(v)[0] for v in used if is_kept(v) and id(v) not in owned_ids
+    ]
     return find(function, [*metrics, *kept], metrics)
 
 

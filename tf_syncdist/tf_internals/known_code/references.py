@@ -21,7 +21,7 @@ import keras
 import numpy as np
 import tensorflow as tf
 
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import layer_adapter
 from tf_syncdist.tf_internals.known_code import code_objects
 from tf_syncdist.tf_internals.known_code.project_files import is_of_project
 from tf_syncdist.tf_internals.known_code.stock_steps import OUTSIDE_OF_STEPS
@@ -31,7 +31,7 @@ _MAX_ITEMS = 1000
 _PLAIN = frozenset({bool, bytes, float, int, str, types.NoneType})
 _LEAVES = (numbers.Number, np.ndarray, tf.Tensor, keras.KerasTensor, tf.distribute.Strategy)
 _CONTAINERS = (dict, list, tuple, set, frozenset, collections.deque)
-_NOT_FOLLOWED = OUTSIDE_OF_STEPS | adapter.LINKS_TO_OTHER_MODELS
+_NOT_FOLLOWED = OUTSIDE_OF_STEPS | layer_adapter.LINKS_TO_OTHER_MODELS
 # They mention all attributes of an object, but a step does not call them.
 _CONSTRUCTORS_AND_HELPERS = {"__init__", "__post_init__", "__repr__", "__eq__", "__getstate__"}
 
@@ -144,4 +144,4 @@ def _is_of_model(kind: type) -> bool:
     if issubclass(kind, keras.callbacks.Callback | keras.utils.PyDataset):
         return False
     is_of_keras = any(base.__module__.startswith(("keras.", "tf_keras.")) for base in kind.__mro__)
-    return is_of_keras or issubclass(kind, tf.Variable | adapter.AutoTrackable)
+    return is_of_keras or issubclass(kind, tf.Variable | layer_adapter.AutoTrackable)

@@ -11,7 +11,7 @@ from typing import Any
 import keras
 import tensorflow as tf
 
-from tf_syncdist.tf_internals import adapter, versions
+from tf_syncdist.tf_internals import optimizer_adapter, versions
 from tf_syncdist.tf_internals.known_code import keras_code
 
 # Each updates a variable from its gradient, its slots, the learning rate, the iteration number and
@@ -25,7 +25,7 @@ _AFTER_ALL_REDUCE = {
     *"add_variable add_variable_from_reference exclude_from_weight_decay scale_loss".split(),
     *"load_own_variables save_own_variables finalize_variable_values".split(),
     *"update_step assign assign_add assign_sub".split(),
-    *adapter.OPTIMIZER_HOOKS_WITHOUT_GRADIENTS,
+    *optimizer_adapter.OPTIMIZER_HOOKS_WITHOUT_GRADIENTS,
 }
 
 

@@ -19,7 +19,7 @@ import keras
 import numpy as np
 import tensorflow as tf
 
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import layer_adapter
 from tf_syncdist.tf_internals.known_code import keras_code
 from tf_syncdist.tf_internals.replacing import replaced_here
 
@@ -139,4 +139,4 @@ def _parts_of(owner: Any) -> list:
         parts += [owner.trainable, owner.overwrite_with_gradient]
     if isinstance(owner, keras.Layer):
         parts += [owner.trainable, owner.dtype_policy.name, owner.weights]
-    return [*parts, *adapter.private_parts(owner)]
+    return [*parts, *layer_adapter.private_parts(owner)]

@@ -6,7 +6,7 @@ a message of protobuf, zeros up to a multiple of 16 bytes, and the payload, whic
 
 import dataclasses
 import struct
-from collections.abc import Sequence
+from collections.abc import Buffer, Sequence
 
 from google.protobuf.message import DecodeError
 from google.protobuf.message import Message as AnyMessage
@@ -95,7 +95,7 @@ class Parts:
 Sent = bytes | Parts
 
 
-def encode(header: AnyMessage, *buffers: bytes | memoryview) -> bytes:
+def encode(header: AnyMessage, *buffers: Buffer) -> bytes:
     """Returns the frame of a message with contiguous `buffers`, one after the other, as payload."""
     return b"".join((_front(header, sum(memoryview(p).nbytes for p in buffers)), *buffers))
 

@@ -10,7 +10,7 @@ import numpy as np
 import tensorflow as tf
 
 from tf_syncdist.step.step_tracing import StepTracer
-from tf_syncdist.tf_internals import adapter, op_types, subgraphs
+from tf_syncdist.tf_internals import layer_adapter, op_types, subgraphs, variable_adapter
 from tf_syncdist.tf_internals import variables as vars_lib
 from tf_syncdist.tf_internals.graph_analysis import update_rules
 from tf_syncdist.tf_internals.nested_metrics import each_metric
@@ -47,7 +47,9 @@ class MetricStates:
     def values(self) -> list[np.ndarray]:
         """Returns this worker's value of each variable, as float64."""
         return [
-            combining.over_replicas(combination, [c.numpy() for c in adapter.components(v)])
+            combining.over_replicas(
+                combination, [c.numpy() for c in variable_adapter.components(v)]
+            )
             for combination, v in zip(self.combinations, self.variables, strict=True)
         ]
 
@@ -75,7 +77,10 @@ class MetricStates:
             return why
         metrics = [*each_metric(model.metrics)]
         self.variables = [
-            v.value for m in metrics for v in m.variables if adapter.is_sync_on_read(v.value)
+            v.value
+            for m in metrics
+            for v in m.variables
+            if variable_adapter.is_sync_on_read(v.value)
         ]
         for metric in metrics:
             if not (metric.variables or own_logs.is_of_keras(metric)):
@@ -104,14 +109,14 @@ class MetricStates:
             return "a metric or `test_step` calls Python, where it may keep state"
         self.is_random = draws_random_numbers(traced.graph)
         used = traced.graph.variables
-        metrics = {id(v) for v in used if adapter.is_sync_on_read(v)}
+        metrics = {id(v) for v in used if variable_adapter.is_sync_on_read(v)}
         rules = update_rules.find(traced, used, metrics)
         for variable in self._registry.containers(used):
-            rule = rules.get(id(adapter.components(variable)[0]))
+            rule = rules.get(id(variable_adapter.components(variable)[0]))
             if rule is None or vars_lib.is_random_state(variable):
                 continue
             combination = combining.of_parts(variable, rule)
-            if not adapter.is_sync_on_read(variable) or combination not in _TOGETHER:
+            if not variable_adapter.is_sync_on_read(variable) or combination not in _TOGETHER:
                 name = variable.name.split(":")[0]
                 return f"the variable {name!r} is not a metric's sum, maximum or minimum"
             self._combinations[id(variable)] = combination
@@ -133,7 +138,7 @@ def has_stock_metrics(model: keras.Model) -> bool:
 
 def why_stateful(model: keras.Model) -> str:
     """Returns why a model's layers must see all batches in order, or ""."""
-    if any(getattr(layer, "stateful", False) for layer in adapter.all_layers(model)):
+    if any(getattr(layer, "stateful", False) for layer in layer_adapter.all_layers(model)):
         return "recurrent layers with `stateful=True` carry state from one batch to the next"
     return ""
 
@@ -149,7 +154,9 @@ def draws_random_numbers(graph: tf.Graph) -> bool:
 def calls_python_outside_layers(graph: tf.Graph, model: keras.Model) -> bool:
     """Returns whether a step calls the program's Python code, other than in a layer or a loss."""
     # The name of an operation contains those of the layers that have created it.
-    scopes = {_unnumbered(layer.name) for layer in adapter.all_layers(model)} | {"compile_loss"}
+    scopes = {_unnumbered(layer.name) for layer in layer_adapter.all_layers(model)} | {
+        "compile_loss"
+    }
     for op in subgraphs.operations_in(graph):
         if op.type in op_types.PYTHON_CALLS and scopes.isdisjoint(_scopes_of(op)):
             module = getattr(subgraphs.python_function(op), "__module__", None) or ""

@@ -2,7 +2,7 @@
 
 import tensorflow as tf
 
-from tf_syncdist.tf_internals import adapter, variables
+from tf_syncdist.tf_internals import variable_adapter, variables
 
 
 def average(registry: variables.VariableRegistry) -> None:
@@ -12,13 +12,13 @@ def average(registry: variables.VariableRegistry) -> None:
     Moving averages are linear, so the result does not depend on how often this is called.
     """
     for variable in filter(variables.is_batch_statistic, registry.alive()):
-        copies = [copy.read_value() for copy in adapter.components(variable)]
+        copies = [copy.read_value() for copy in variable_adapter.components(variable)]
         variables.assign([variable], [tf.reduce_mean(copies, 0)])
 
 
 def copy_from_first(registry: variables.VariableRegistry, has_trained: bool) -> None:
     """Gives the other devices the values that undivided steps have written on the first one."""
     for variable in variables.synchronized(registry.alive(), accumulators=True):
-        first, *others = adapter.components(variable)
+        first, *others = variable_adapter.components(variable)
         for copy in others if has_trained or not variable.trainable else ():
             copy.assign(first.read_value())

@@ -15,7 +15,7 @@ from tf_syncdist.propagation.variable_names import unnumbered
 from tf_syncdist.step.common_variables import CommonState
 from tf_syncdist.step.runtime.controller import RunController
 from tf_syncdist.step.runtime.divergence import VariableKey, WeightFingerprints
-from tf_syncdist.tf_internals import adapter, variables
+from tf_syncdist.tf_internals import variable_adapter, variables
 from tf_syncdist.tf_internals.graph_analysis.update_rules import UpdateRule, joint
 from tf_syncdist.transport.collectives.description import Collective
 from tf_syncdist.transport.collectives.reductions import Combination, Term
@@ -98,10 +98,10 @@ class EpochState:
                 self._kept[id(variable)] = variable
         for variable in used:
             self._watch(variable)
-            rule = rules.get(id(adapter.components(variable)[0]))
+            rule = rules.get(id(variable_adapter.components(variable)[0]))
             if rule is not None:
                 self._rules[id(variable)] = joint({rule, self._rules.get(id(variable), rule)})
-            if adapter.is_sync_on_read(variable):
+            if variable_adapter.is_sync_on_read(variable):
                 self._metrics[id(variable)] = variable
                 combining.prepare_metric(variable, self._rules.get(id(variable)))
                 doubt = combining.doubt(variable, self._rules.get(id(variable)))
@@ -313,4 +313,4 @@ class EpochState:
 
 
 def _values(variable: tf.Variable) -> list[np.ndarray]:
-    return [c.numpy() for c in adapter.components(variable)]
+    return [c.numpy() for c in variable_adapter.components(variable)]

@@ -7,10 +7,10 @@ import keras
 import tensorflow as tf
 
 from tf_syncdist.loss_weighting.replica_weighting import ReplicaWeighting, current_scale
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import graph_adapter
 
 
-@adapter.own_code
+@graph_adapter.own_code
 def update_mean(
     original: Callable, metric: keras.metrics.Mean, /, values: Any, sample_weight: Any = None
 ) -> Any:

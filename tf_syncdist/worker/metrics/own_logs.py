@@ -8,7 +8,7 @@ import numpy as np
 import tensorflow as tf
 
 from tf_syncdist.loss_weighting import planning
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import optimizer_adapter, variable_adapter
 from tf_syncdist.tf_internals.graph_analysis.log_formulas import flattened
 from tf_syncdist.tf_internals.nested_metrics import each_metric
 from tf_syncdist.tf_internals.variables import optimizers_of
@@ -63,9 +63,9 @@ def take_in(model: Any, is_known: Callable[[tf.Variable], bool]) -> None:
         for owner, variable in strange:
             with tf.name_scope(owner.name):
                 if isinstance(owner, keras.optimizers.Optimizer):
-                    adapter.move_optimizer(owner, [variable])
+                    optimizer_adapter.move_optimizer(owner, [variable])
                 else:
-                    adapter.make_anew(variable)
+                    variable_adapter.make_anew(variable)
         # What was traced before has the old ones.
         model.make_train_function(force=True)
         model.make_test_function(force=True)

@@ -14,7 +14,13 @@ from typing import Any
 import keras
 import tensorflow as tf
 
-from tf_syncdist.tf_internals import adapter, op_types, subgraphs
+from tf_syncdist.tf_internals import (
+    graph_adapter,
+    layer_adapter,
+    op_types,
+    subgraphs,
+    variable_adapter,
+)
 from tf_syncdist.tf_internals.graph_analysis.row_analysis import RowAnalysis
 from tf_syncdist.tf_internals.graph_analysis.tensor_kinds import (
     INVARIANT,
@@ -48,12 +54,12 @@ def is_builtin(metric: keras.metrics.Metric) -> bool:
 
 def has_axis(metric: keras.metrics.Metric) -> bool:
     """Returns whether a metric's function works along an axis that the program can choose."""
-    return adapter.axis_of_metric(metric) is not None
+    return layer_adapter.axis_of_metric(metric) is not None
 
 
 def works_along_batch(metric: keras.metrics.Metric, arguments: Any) -> bool:
     """Returns whether a metric's axis is the batch axis, as in `PearsonCorrelation(axis=0)`."""
-    axis = adapter.axis_of_metric(metric)
+    axis = layer_adapter.axis_of_metric(metric)
     if axis is None:
         return False
     rank = max(
@@ -63,7 +69,7 @@ def works_along_batch(metric: keras.metrics.Metric, arguments: Any) -> bool:
 
 
 def _has_builtin_function(metric: keras.metrics.Metric) -> bool:
-    function = adapter.function_of_metric(metric)
+    function = layer_adapter.function_of_metric(metric)
     if function is None:
         return True
     if isinstance(function, keras.losses.Loss):
@@ -131,7 +137,7 @@ def _record(
     """
     is_per_example = _has_builtin_function(metric) and not works_along_batch(metric, (args, kwargs))
     if owner is keras.metrics.MeanMetricWrapper and not is_per_example:
-        adapter.convert(original)(metric, *args, **kwargs)
+        graph_adapter.convert(original)(metric, *args, **kwargs)
     else:
         calls.append((metric, [v for v in tf.nest.flatten((args, kwargs)) if v is not None]))
 
@@ -146,7 +152,9 @@ class _UpdateGraph:
     """
 
     def __init__(self, graph: tf.Graph, metric: keras.metrics.Metric, are_dense: bool) -> None:
-        variables = {id(c.handle): v for v in metric.variables for c in adapter.components(v.value)}
+        variables = {
+            id(c.handle): v for v in metric.variables for c in variable_adapter.components(v.value)
+        }
         captured: dict[str, TensorKind] = {}
         self._explicit: set[str] = set()
         for outer, inner in graph.captures:

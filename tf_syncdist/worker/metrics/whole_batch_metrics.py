@@ -19,7 +19,7 @@ from tf_syncdist.loss_weighting.probe import MAX_EXAMPLE_BYTES, StepProbe, examp
 from tf_syncdist.loss_weighting.replica_weighting import ReplicaWeighting
 from tf_syncdist.loss_weighting.whole_batch import gather_batch
 from tf_syncdist.step.step_tracing import StepTracer
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import graph_adapter, overriding
 from tf_syncdist.tf_internals.nested_metrics import each_metric
 from tf_syncdist.worker.metrics import separability
 
@@ -41,7 +41,7 @@ def detecting(model: keras.Model, tracer: StepTracer) -> Iterator[list[str]]:
     names: list[str] = []
 
     def record(metric: Any, update: Callable, /, *args: Any, **kwargs: Any) -> Any:
-        update = adapter.convert(update)
+        update = graph_adapter.convert(update)
         has_rows = any(map(_has_rows, tf.nest.flatten((args, kwargs))))
         is_outermost = tracer.replica_weighting is None
         if (
@@ -63,7 +63,9 @@ def _intercepted(model: keras.Model, handler: Callable) -> Iterator[None]:
         for metric in each_metric(model.metrics):
             if separability.has_axis(metric) or not _is_builtin_mean(metric):
                 update = functools.partial(handler, metric, metric.update_state)
-                stack.enter_context(adapter.changed(metric, {"update_state": _unconverted(update)}))
+                stack.enter_context(
+                    overriding.changed(metric, {"update_state": _unconverted(update)})
+                )
         yield
 
 
@@ -73,7 +75,7 @@ def _is_builtin_mean(metric: keras.metrics.Metric) -> bool:
 
 
 def _unconverted(function: Callable) -> Callable:
-    return adapter.own_code(lambda *args, **kwargs: function(*args, **kwargs))
+    return graph_adapter.own_code(lambda *args, **kwargs: function(*args, **kwargs))
 
 
 def _update(
@@ -81,7 +83,7 @@ def _update(
 ) -> Any:
     """Updates a metric, with the global batch unless per-worker updates can be merged exactly."""
     scale: Any = tracer.replica_weighting
-    update = adapter.convert(update)
+    update = graph_adapter.convert(update)
     if scale is None or (isinstance(scale, ReplicaWeighting) and scale.replicas < 2):
         return update(*args, **kwargs)
     if _is_builtin_mean(metric) and not separability.works_along_batch(metric, (args, kwargs)):
@@ -220,7 +222,7 @@ def _why_not_gathered(is_separable: bool | None, step: tf.Graph | None, argument
         return ""
     if is_separable is None:
         return "it cannot be traced with an unknown batch size. Use tf.shape instead of .shape"
-    if step is not tf.compat.v1.get_default_graph() or adapter.is_compiled():
+    if step is not tf.compat.v1.get_default_graph() or graph_adapter.is_compiled():
         return "examples cannot be gathered in a condition, a loop or an XLA-compiled function"
     tensors = list(filter(tf.is_tensor, tf.nest.flatten(arguments)))
     for tensor in filter(_has_rows, tensors):
