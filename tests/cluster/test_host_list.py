@@ -72,16 +72,32 @@ def test_port_22_gets_a_warning() -> None:
 
 
 @pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"])
-@pytest.mark.parametrize(
-    "encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32", "latin-1"]
-)
-def test_files_in_any_encoding(
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
+def test_files_as_editors_save_them(
     encoding: str, newline: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     text = newline.join(["a slots=2", "# Zürich", "", "b:3  # Horovod", "\tc[1-2]"])
     (tmp_path / "hosts").write_bytes(text.encode(encoding))
     monkeypatch.setenv("HOME", str(tmp_path))
     assert parse_hosts("~/hosts").hosts == [("a", 2, 0), ("b", 3, 0), ("c1", 1, 0), ("c2", 1, 0)]
+
+
+@pytest.mark.parametrize(
+    ("encoding", "comment", "cause"),
+    [
+        ("utf-16", "", "the invalid byte 0xff"),
+        ("utf-32", "", "the invalid byte 0xff"),
+        ("utf-16-le", "", "NUL characters"),
+        ("utf-16-be", "", "NUL characters"),
+        ("cp1252", "# Zürich", "the invalid byte 0xfc"),
+    ],
+)
+def test_another_encoding_is_named_as_the_cause(
+    encoding: str, comment: str, cause: str, tmp_path: Path
+) -> None:
+    (tmp_path / "hosts").write_text(f"a slots=2 {comment}\nb\n", encoding)
+    with pytest.raises(LaunchError, match=f"must be UTF-8.*hosts, which contains {cause}.*save it"):
+        parse_hostfile(str(tmp_path / "hosts"))
 
 
 def test_an_error_in_a_file_names_its_line(tmp_path: Path) -> None:

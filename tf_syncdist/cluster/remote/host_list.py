@@ -1,6 +1,5 @@
 """Parses `--hosts` and host files, in the syntax of Open MPI, Horovod, Slurm and ssh."""
 
-import codecs
 import ipaddress
 import math
 import os
@@ -12,7 +11,7 @@ from tf_syncdist.cluster.launcher.arguments import LaunchError
 from tf_syncdist.cluster.roles import expand_node_list
 
 MAX_WORKERS = 1000
-_MAX_FILE_BYTES = 1 << 20
+_MAX_FILE_LENGTH = 1 << 20
 _MAX_ENTRY_LENGTH = 10_000
 _SSH_PORT = 22
 
@@ -34,14 +33,6 @@ _IPV6_FORMS = (
 )
 _OPTION = re.compile(r"(slots|max[_-]slots)=(\d{1,9})", re.IGNORECASE)
 _HEADER = re.compile(r"(host|node|machine|server|ip)?[_-]?(name|address)?s?", re.IGNORECASE)
-
-# UTF-32 comes first, because its little-endian mark starts with that of UTF-16.
-_BYTE_ORDER_MARKS = (
-    (codecs.BOM_UTF32_LE, "utf-32"),
-    (codecs.BOM_UTF32_BE, "utf-32"),
-    (codecs.BOM_UTF16_LE, "utf-16"),
-    (codecs.BOM_UTF16_BE, "utf-16"),
-)
 
 
 class HostSpec(NamedTuple):
@@ -98,7 +89,7 @@ def parse_hostfile(path: str, unit: str = "workers") -> HostList:
     Raises:
         LaunchError: If the file is invalid or cannot be read.
     """
-    lines = re.split(r"\r\n|\r|\n", _read_text(path))
+    lines = _read_text(path).split("\n")
     if path.lower().endswith(".csv"):
         _check_single_column(lines, path)
     numbered = enumerate((line.partition("#")[0] for line in lines), start=1)
@@ -118,22 +109,30 @@ def _check_single_column(lines: list[str], path: str) -> None:
 
 def _read_text(path: str) -> str:
     try:
-        with open(os.path.expanduser(path), "rb") as file:
-            data = file.read(_MAX_FILE_BYTES + 1)
+        with open(os.path.expanduser(path), encoding="utf-8-sig") as file:
+            text = file.read(_MAX_FILE_LENGTH + 1)
+    except UnicodeDecodeError as error:
+        raise _not_utf8(path, f"the invalid byte {error.object[error.start]:#04x}") from None
     except OSError as error:
         raise LaunchError(
             f"The host file cannot be read ({error.strerror}). Received: {path}. Check the path; "
             f"relative paths start in {os.getcwd()}."
         ) from None
-    if len(data) > _MAX_FILE_BYTES:
+    if len(text) > _MAX_FILE_LENGTH:
         raise LaunchError(
             f"A host file must not exceed 1 MiB. Received: {path}, which is larger. Check the path."
         )
-    encoding = next((name for mark, name in _BYTE_ORDER_MARKS if data.startswith(mark)), None)
-    if encoding is None and b"\0" in data[:2]:
-        encoding = "utf-16-be" if data[0] == 0 else "utf-16-le"
-    # Comments may be in any encoding. In a host name, a replacement character is rejected later.
-    return data.decode(encoding or "utf-8", errors="replace").replace("\ufeff", "")
+    if "\0" in text:
+        # Without a byte-order mark, ASCII text in UTF-16 is valid UTF-8.
+        raise _not_utf8(path, "NUL characters")
+    return text
+
+
+def _not_utf8(path: str, found: str) -> LaunchError:
+    return LaunchError(
+        f"A host file must be UTF-8 text. Received: {path}, which contains {found}. It may be in "
+        "UTF-16 or a Windows code page; save it as UTF-8."
+    )
 
 
 def _parse(lines: list[tuple[_Location, str]], source: str) -> HostList:
