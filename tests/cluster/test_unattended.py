@@ -1,6 +1,5 @@
 """`--log_dir`, `--detach`, and the commands `status`, `logs` and `stop`."""
 
-import fcntl
 import json
 import os
 import re
@@ -123,15 +122,10 @@ def test_another_host_names_the_launcher_and_takes_over_only_after_its_end(run: 
     assert re.search("finished successfully\n.* on login2\n", run("status"))
 
 
-def test_a_job_of_release_0_4_is_found(run: Run) -> None:
+def test_a_record_of_release_0_4_still_opens(run: Run) -> None:
     record = {"command": "c", "host": "login2", "pid": 7, "socket_name": "none", "started_at": 1.0}
-    record |= {"ended_at": 0.0, "status": None, "summary": "", "dropped_bytes": 0}
+    record |= {"ended_at": 2.0, "status": 0, "summary": "all done", "dropped_bytes": 0}
     Path(RECORD_NAME).write_text(json.dumps(record))
-    with open(RECORD_NAME) as file:
-        fcntl.flock(file, fcntl.LOCK_EX)
-        assert "runs as process 7 on login2" in run("status", ".", status=2)
-        assert "already running" in run("launch", "--log_dir=.", *DETACH[2:], status=2)
-    Path(RECORD_NAME).write_text(json.dumps(record | {"status": 0, "summary": "all done"}))
     assert "all done" in run("status", ".")
 
 

@@ -73,14 +73,11 @@ def is_listening(record: JobRecord) -> bool:
 
 def is_locked(directory: Path) -> bool:
     """Returns whether this host sees the lock of a launcher."""
-    # Earlier releases have no lock file, and lock the record.
-    for name in (LOCK_NAME, RECORD_NAME):
-        with (
-            contextlib.suppress(FileNotFoundError),
-            open(open_private(directory / name, os.O_RDONLY), "rb") as file,
-        ):
+    try:
+        with open(open_private(directory / LOCK_NAME, os.O_RDONLY), "rb") as file:
             return not _try_lock(file.fileno(), fcntl.LOCK_SH)
-    return False
+    except FileNotFoundError:
+        return False
 
 
 def is_running(directory: Path, record: JobRecord) -> bool:
