@@ -57,7 +57,7 @@ _IN_GATE = (
     "tests/simulated/test_jobs.py",
     "tests/simulated/test_regressions.py",
     # Compatibility with released versions.
-    "tests/test_released_api.py",
+    "tests/test_manual_names.py",
     "tests/checkpoints/test_released_checkpoints.py",
     "tests/cutoff/test_models.py",
     "tests/cutoff/test_traces.py",
