@@ -27,7 +27,6 @@ _MODULES = {
     "simulate": "tf_syncdist.simulate",
     "aggregator": "tf_syncdist.aggregator",
     "train-cutoff": "tf_syncdist.train_cutoff",
-    "train_cutoff": "tf_syncdist.train_cutoff",
     "docs": "tf_syncdist.docs",
 }
 

@@ -151,7 +151,7 @@ def test_the_report_of_one_worker() -> None:
     model = model_of(adam, strategy.scope())
     model.fit(X, Y, batch_size=8, verbose=0)
     report = strategy.report()
-    assert (report.runs, report.own.exchanges, report.center_bytes) == (6, 0, 0)
+    assert (report.runs, report.own.exchanges, report.centre_bytes) == (6, 0, 0)
     assert str(report) == "6 steps by a single worker"
     strategy.close()
 

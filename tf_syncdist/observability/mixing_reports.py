@@ -69,11 +69,6 @@ class MixingReport(NamedTuple):
     learners: tuple[float, ...] = ()
     rounds: Report | None = None
 
-    @property
-    def center_bytes(self) -> int:
-        """An alias of `centre_bytes`."""
-        return self.centre_bytes
-
     def __str__(self) -> str:
         if self.learners:
             return self._of_learners()

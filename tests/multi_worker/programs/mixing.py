@@ -372,7 +372,7 @@ def memory() -> dict[str, Any]:
     return {
         "model_bytes": MEGABYTES * 2**20,
         "kept_bytes": after - before,
-        "center_bytes": strategy.report().center_bytes,
+        "center_bytes": strategy.report().centre_bytes,
     }
 
 
