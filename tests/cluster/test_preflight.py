@@ -111,6 +111,7 @@ def test_a_shell_that_does_not_start_the_command_is_named(hosts: SshHosts, tmp_p
     [
         ("--python=/no/python", "no Python at /no/python"),
         ("--python={tmp}/python", "python failed (libpython3.so: cannot open shared object file)"),
+        ("--python={tmp}/old", "old is Python 3.13"),
         ("--setup=no_such_module load", "--setup command failed (.*no_such_module: .*not found)"),
         ("--workdir={tmp}/nowhere", "nowhere (No such file or directory)"),
         ("--network_interface=ib0", "no interface named ib0 has a usable address"),
@@ -119,7 +120,9 @@ def test_a_shell_that_does_not_start_the_command_is_named(hosts: SshHosts, tmp_p
 def test_a_wrong_flag_is_named(flag: str, problem: str, hosts: SshHosts, tmp_path: Path) -> None:
     loader_error = "echo libpython3.so: cannot open shared object file >&2; exit 127"
     (tmp_path / "python").write_text(f"#!/bin/sh\n{loader_error}\n")
-    (tmp_path / "python").chmod(0o755)
+    (tmp_path / "old").write_text("#!/bin/sh\necho tf_syncdist python 3.13\n")
+    for name in ("python", "old"):
+        (tmp_path / name).chmod(0o755)
     host = hosts.addresses[1]
     job = SshLaunch(hosts, tmp_path, "", f"--hosts={host}", flag.format(tmp=tmp_path), "script.py")
     ((found, _),) = failed_checks(job)[host]

@@ -15,7 +15,7 @@ from typing import Any
 from tf_syncdist.cluster.agent import boot, framing
 from tf_syncdist.cluster.remote.ssh import exit_notice, ssh_command
 
-MIN_PYTHON = (3, 10)
+MIN_PYTHON = (3, 14)
 
 _EXIT_SECONDS = 5.0
 _STDERR_SECONDS = 1.0
