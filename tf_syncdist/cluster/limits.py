@@ -17,8 +17,7 @@ _ENOUGH_FILES = 2**16
 
 def visible_cores() -> int:
     """Returns the number of CPU cores on which this process may be scheduled."""
-    # macOS has no CPU affinity.
-    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    return os.process_cpu_count() or 1
 
 
 def usable_cores(root: Path = Path("/")) -> int:

@@ -27,7 +27,7 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    if not getattr(sys.flags, "safe_path", False):
+    if not sys.flags.safe_path:
         # This file's directory, where modules may be called like others elsewhere.
         del sys.path[0]
     main()

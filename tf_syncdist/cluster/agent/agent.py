@@ -14,7 +14,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable
-from typing import IO, NamedTuple, NoReturn, cast
+from typing import IO, NamedTuple, NoReturn, assert_never, cast
 
 from tf_syncdist.cluster import failed_tasks, machine_gpus, result_list, unnamed_files
 from tf_syncdist.cluster.agent import cleanup, file_receiver, probes, protocol
@@ -164,7 +164,7 @@ class Agent:
                     failed_tasks.note(self._environment, message.address)
                 failed_tasks.note(self._environment, message.address, message.description)
             case _:
-                _unhandled(message)
+                assert_never(message)
 
     def _answer(self, call: protocol.AgentCall) -> None:
         try:
@@ -192,7 +192,7 @@ class Agent:
             case protocol.FetchStatus():
                 return self._fetch_status(request)
             case _:
-                _unhandled(request)
+                assert_never(request)
 
     def _prepare(self, request: protocol.Prepare) -> protocol.Prepared:
         gpus = assign(
@@ -245,8 +245,3 @@ class Agent:
         # After a timeout, the tasks count as lost, so that a new agent restarts them.
         if not (self._has_timed_out and isinstance(message, protocol.TaskExited)):
             self._link.send(message)
-
-
-def _unhandled(message: NoReturn) -> NoReturn:
-    """Makes mypy report a message type that a `match` statement leaves out."""
-    raise AssertionError(f"unhandled message: {message!r}")

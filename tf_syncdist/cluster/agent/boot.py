@@ -86,14 +86,11 @@ def hash_file(path: str) -> str:
     """Returns the SHA-256 of a regular file, or "" if there is none or it cannot be read."""
     if not os.path.isfile(path):
         return ""
-    digest = hashlib.sha256()
     try:
         with open(path, "rb") as file:
-            while chunk := file.read(1 << 20):
-                digest.update(chunk)
+            return hashlib.file_digest(file, "sha256").hexdigest()
     except OSError:
         return ""
-    return digest.hexdigest()
 
 
 def installed_versions() -> dict[str, str]:

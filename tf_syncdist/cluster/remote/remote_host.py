@@ -103,7 +103,7 @@ class RemoteHost:
         """Turns a lost connection or an overdue reply into a `HostLostError` with the host."""
         try:
             yield
-        except (HostLostError, futures.TimeoutError) as error:
+        except (HostLostError, TimeoutError) as error:
             raise HostLostError(
                 f"{self.name}: the agent stopped responding ({str(error) or 'no answer'})\n"
                 "    fix: check the host and its network, then start the job again"

@@ -62,6 +62,6 @@ def _fetch_all(hosts: Sequence[RemoteHost], path: str) -> dict[RemoteHost, proto
     for host, reply in replies.items():
         try:
             responses[host] = reply.result(0)
-        except AgentError, HostLostError, futures.TimeoutError:
+        except AgentError, HostLostError, TimeoutError:
             continue
     return responses

@@ -100,7 +100,7 @@ def _run(command: Sequence[str]) -> None:
         runpy.run_module(command[1], run_name="__main__", alter_sys=True)
         return
     sys.argv = list(command)
-    if not getattr(sys.flags, "safe_path", False):
+    if not sys.flags.safe_path:
         sys.path[0] = os.path.dirname(os.path.realpath(command[0]))
     runpy.run_path(os.path.abspath(command[0]), run_name="__main__")
 

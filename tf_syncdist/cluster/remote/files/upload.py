@@ -2,6 +2,7 @@
 
 import collections
 import dataclasses
+import itertools
 import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import Future
@@ -34,8 +35,7 @@ class UploadPlan:
 def plan_upload(channel: Channel, root: Path, folder: str, files: Sequence[FileInfo]) -> UploadPlan:
     """Compares `files` below the local `root` with those below the host's `folder`."""
     plan = UploadPlan()
-    for start in range(0, len(files), _BATCH_FILES):
-        batch = files[start : start + _BATCH_FILES]
+    for batch in itertools.batched(files, _BATCH_FILES, strict=False):
         request = protocol.StatFiles(folder, [file.path for file in batch])
         pairs = list(zip(batch, channel.call(request).result(_REPLY_SECONDS), strict=True))
         now = time.time()
