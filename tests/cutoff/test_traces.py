@@ -50,10 +50,9 @@ def test_a_recorder_keeps_the_newest_rounds_and_none_without_a_time() -> None:
     recorder.observe(round_times(SECONDS[0])._replace(seconds=np.full(5, np.nan)))
     np.testing.assert_array_equal(recorder.trace().seconds, SECONDS[-3:])
     np.testing.assert_array_equal(recorder.last(1)[0].seconds, SECONDS[-1])
-    recorder.clear()
-    assert len(recorder) == 0
+    assert len(recorder) == 3
     with pytest.raises(TraceError, match="at least one round"):
-        recorder.trace()
+        Recorder(5).trace()
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,6 @@ eager operations, in whichever order the imports come. A seed that the program h
 """
 
 import array
-import hashlib
 import importlib.util
 import multiprocessing
 import os
@@ -20,6 +19,7 @@ from typing import Any
 
 from tf_syncdist.cluster.roles import JOIN_VARIABLE, is_child_of_worker, role_of
 from tf_syncdist.errors import ClusterConfigError
+from tf_syncdist.hashing import stable_hash
 
 SEED_VARIABLE = "TF_SYNCDIST_SEED"
 """Environment variable with the seed of one start of a job: any text, the same on all workers."""
@@ -203,7 +203,7 @@ def seed_of(environment: Mapping[str, str]) -> int | None:
     if role.is_aggregator or (role.num_workers < 2 and not may_meet):
         return None
     text = environment.get(SEED_VARIABLE) or " ".join(role.service_addresses)
-    return int.from_bytes(hashlib.blake2b(text.encode(), digest_size=8).digest(), "little") % LIMIT
+    return stable_hash([text]) % LIMIT
 
 
 class CommonSeed:

@@ -38,7 +38,6 @@ class ForeignPortError(ConnectionRefusedError):
 class _OpenSocket(NamedTuple):
     address: _Address
     port: int
-    remote_address: _Address
     remote_port: int
     user: int
 
@@ -113,7 +112,7 @@ def _open_sockets(port: int) -> Iterator[_OpenSocket]:
         with open(f"/proc/self/net/{table}") as file:
             rows = [line.split() for line in file if f":{port:04X} " in line]
         for _, local, remote, _, _, _, _, user, _, inode, *_ in rows:
-            found = _OpenSocket(*_endpoint(local), *_endpoint(remote), int(user))
+            found = _OpenSocket(*_endpoint(local), _endpoint(remote)[1], int(user))
             # A socket that no process holds has no inode, and may be listed as root's.
             if found.port == port and int(inode):
                 yield found

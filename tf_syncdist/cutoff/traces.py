@@ -140,10 +140,6 @@ class Recorder:
         if not np.isnan(times.seconds).all():
             self._rounds.append(times)
 
-    def clear(self) -> None:
-        """Forgets all rounds."""
-        self._rounds.clear()
-
     def last(self, count: int) -> list[RoundTimes]:
         """Returns the newest rounds, no more than `count`, in their order."""
         return list(self._rounds)[-count:]
