@@ -23,12 +23,12 @@ from tf_syncdist.aggregation.memory_release import MemoryRelease
 from tf_syncdist.aggregation.server import AggregatorServer
 from tf_syncdist.aggregation.workers.limits import Limits
 from tf_syncdist.cluster.interrupts import exit_status
-from tf_syncdist.cluster.job_secrets import is_printed
+from tf_syncdist.cluster.job_secrets import is_printed, read_token
 from tf_syncdist.cluster.operating_system import exit_unless_linux
 from tf_syncdist.cluster.ports import port_of_page
 from tf_syncdist.cluster.service_process import UNFINISHED_STATUS, restart_in_service_environment
 from tf_syncdist.observability.lines import unfailing
-from tf_syncdist.transport.wire.credentials import Credentials, read_token
+from tf_syncdist.transport.wire.credentials import Credentials
 from tf_syncdist.transport.wire.malloc import keep_freed_memory
 
 _PORT = flags.DEFINE_integer("port", 0, "Port to listen on; 0 picks a free one and prints it.")

@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 
 from tf_syncdist.aggregation.server import AggregatorServer
+from tf_syncdist.cluster.job_secrets import read_token
 from tf_syncdist.errors import AggregatorUnreachableError, CredentialsError, ServiceError
 from tf_syncdist.propagation.slices import TensorSpec, plan
 from tf_syncdist.transport.wire import messages
@@ -19,7 +20,6 @@ from tf_syncdist.transport.wire.credentials import (
     NO_CREDENTIALS,
     TOKEN_KEY,
     Credentials,
-    read_token,
 )
 
 Serve = Callable[..., object]
@@ -194,7 +194,12 @@ def test_a_token_in_a_file(tmp_path: Path) -> None:
     path = tmp_path / "token"
     path.write_text("secret\n")
     assert read_token(str(path)) == "secret"
-    path.write_text("\n")
+    path.write_text("secret\r\n", "utf-8-sig")
+    assert read_token(str(path)) == "secret"
+    path.write_text("secret\r\n", "utf-16")
+    with pytest.raises(CredentialsError, match="as UTF-16 does. Save it as UTF-8"):
+        read_token(str(path))
+    path.write_text("\n", "utf-8-sig")
     with pytest.raises(CredentialsError, match="is empty"):
         read_token(str(path))
     with pytest.raises(CredentialsError, match="No such file"):

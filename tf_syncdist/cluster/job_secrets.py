@@ -6,6 +6,9 @@ others can read. Its key is therefore unrelated to the token, and works only for
 
 import os
 import secrets
+import string
+
+from tf_syncdist.errors import CredentialsError
 
 TOKEN_VARIABLE = "TF_SYNCDIST_TOKEN"
 LINK_KEY_VARIABLE = "TF_SYNCDIST_STATUS_KEY"
@@ -13,10 +16,31 @@ LINK_KEY_VARIABLE = "TF_SYNCDIST_STATUS_KEY"
 PRINTED_LINK_VARIABLE = "TF_SYNCDIST_STATUS_LINK"
 """The link that the launcher has printed. A task prints its own if the script has changed it."""
 
+# Longer than any valid token, so that a wrong file is rejected without being read in full.
+_MAX_FILE_LENGTH = 1 << 16
+
 
 def job_token() -> str:
     """Returns the user's token, or else a new one."""
     return os.environ.get(TOKEN_VARIABLE) or secrets.token_hex(32)
+
+
+def read_token(path: str) -> str:
+    """Returns the token in a file, without a byte-order mark and the end of its line."""
+    try:
+        with open(path, encoding="utf-8-sig", errors="surrogateescape", newline="") as file:
+            token = file.read(_MAX_FILE_LENGTH).strip(string.whitespace)
+    except OSError as error:
+        problem = f"cannot be read ({error.strerror}). Check the path and the file's permissions"
+    else:
+        if token and "\0" not in token:
+            return token
+        problem = "contains NUL characters, as UTF-16 does. Save it as UTF-8"
+        problem = problem if token else "is empty. Write the token to it"
+    raise CredentialsError(
+        f"--token_file must name a file with the job's token. Received: token_file={path!r}, which "
+        f"{problem}."
+    )
 
 
 def new_link_key() -> str:

@@ -270,19 +270,10 @@ NO_CREDENTIALS = Credentials()
 """Neither TLS nor a token, for the same user on the same machine only."""
 
 
-def read_token(path: str) -> str:
-    """Returns the token in a file, without the end of its line."""
-    expected = "a file with the job's token"
-    token = _read(path, expected, most_bytes=_MOST_TOKEN_BYTES + 1).strip()
-    if not token:
-        raise CredentialsError(f"Expected {expected}. Received: {path!r}, which is empty.")
-    return token.decode(errors="surrogateescape")
-
-
-def _read(path: str, expected: str, name: str = "", hint: str = "", most_bytes: int = -1) -> bytes:
+def _read(path: str, expected: str, name: str, hint: str) -> bytes:
     try:
         with open(path, "rb") as file:
-            return file.read(most_bytes)
+            return file.read()
     except OSError as e:
         raise CredentialsError(
             f"Expected {expected}. Received: {name}{path!r} ({e.strerror}). Check the path{hint} "
