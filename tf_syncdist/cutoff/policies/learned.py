@@ -20,11 +20,19 @@ from tf_syncdist.cutoff.planning import (
 )
 from tf_syncdist.cutoff.policies.count_choice import CountChoice
 from tf_syncdist.cutoff.policies.time_limit import best_limit, decide_by_limit
-from tf_syncdist.cutoff.policies.training import LEAST_ROUNDS, trained, untrained
 from tf_syncdist.cutoff.predictors import models
+from tf_syncdist.cutoff.predictors.last_rounds import LastRounds
+from tf_syncdist.cutoff.predictors.markov import Chains, Markov
 from tf_syncdist.cutoff.predictors.models import RunTimeModel
-from tf_syncdist.cutoff.predictors.predictor import Experts
+from tf_syncdist.cutoff.predictors.network import Network, Weights
+from tf_syncdist.cutoff.predictors.predictor import Experts, Predictor
+from tf_syncdist.cutoff.predictors.since_change import RoundsSinceChange
+from tf_syncdist.cutoff.predictors.smoothing import Smoother
 from tf_syncdist.cutoff.traces import Recorder, Trace
+
+# Minimum length of a trace for training.
+LEAST_ROUNDS = 100
+_KNOWN_TIMES = 3000
 
 # How many of the past are shown to a new model.
 _PAST_ROUNDS = 50
@@ -130,6 +138,27 @@ class LearnedCutoff(PlannedPolicy):
         """
         model = None if self.model is None else models.load(self.model)
         return LearnedPlanner(self, num_workers, model)
+
+
+def untrained(
+    num_workers: int, seed: int = 0, sees_late_workers: bool = False
+) -> dict[str, Predictor]:
+    """Returns the step time predictors that need no training, by name.
+
+    With `sees_late_workers`, the observed rounds contain estimates of late workers' times.
+    """
+    # With few workers, estimating the tail of the distribution takes a longer window.
+    window = min(200, max(10, _KNOWN_TIMES // num_workers))
+    last = RoundsSinceChange(window) if sees_late_workers else LastRounds(window)
+    return {"the last rounds": last, "the smoother": Smoother(num_workers, seed)}
+
+
+def trained(weights: Weights | None, chains: Chains, seed: int = 0) -> dict[str, Predictor]:
+    """Returns the step time predictors that use a trained model, by name."""
+    found: dict[str, Predictor] = {"the hidden Markov chains": Markov(chains, seed)}
+    if weights is not None:
+        found["the network"] = Network(weights, seed)
+    return found
 
 
 class Lesson(NamedTuple):

@@ -6,19 +6,15 @@ import numpy as np
 
 from tf_syncdist.cutoff.planning import PlannedPolicy, least_count
 from tf_syncdist.cutoff.policies import replay
+from tf_syncdist.cutoff.policies.learned import LEAST_ROUNDS, trained, untrained
 from tf_syncdist.cutoff.predictors import markov
-from tf_syncdist.cutoff.predictors.last_rounds import LastRounds
-from tf_syncdist.cutoff.predictors.markov import Chains, Markov
+from tf_syncdist.cutoff.predictors.markov import Chains
 from tf_syncdist.cutoff.predictors.models import Evaluation, RunTimeModel
-from tf_syncdist.cutoff.predictors.network import Network, Weights
-from tf_syncdist.cutoff.predictors.predictor import Experts, Predictor
-from tf_syncdist.cutoff.predictors.since_change import RoundsSinceChange
+from tf_syncdist.cutoff.predictors.network import Weights
+from tf_syncdist.cutoff.predictors.predictor import Experts
 from tf_syncdist.cutoff.predictors.smoothing import Smoother
 from tf_syncdist.cutoff.traces import Trace
 from tf_syncdist.errors import TraceError
-
-# Minimum length of a trace for training.
-LEAST_ROUNDS = 100
 
 # Default number of training steps. The held-out ELBO hardly improves with more.
 STEPS = 1500
@@ -27,32 +23,10 @@ STEPS = 1500
 _HELD_OUT = 0.15
 
 _KNOWN_ROUNDS = 50
-_KNOWN_TIMES = 3000
 
 # Fraction of missing times above which `gaps` warns, and the maximum number of workers it lists.
 _MANY = 0.1
 _MOST_NAMED = 10
-
-
-def untrained(
-    num_workers: int, seed: int = 0, sees_late_workers: bool = False
-) -> dict[str, Predictor]:
-    """Returns the step time predictors that need no training, by name.
-
-    With `sees_late_workers`, the observed rounds contain estimates of late workers' times.
-    """
-    # With few workers, estimating the tail of the distribution takes a longer window.
-    window = min(200, max(10, _KNOWN_TIMES // num_workers))
-    last = RoundsSinceChange(window) if sees_late_workers else LastRounds(window)
-    return {"the last rounds": last, "the smoother": Smoother(num_workers, seed)}
-
-
-def trained(weights: Weights | None, chains: Chains, seed: int = 0) -> dict[str, Predictor]:
-    """Returns the step time predictors that use a trained model, by name."""
-    found: dict[str, Predictor] = {"the hidden Markov chains": Markov(chains, seed)}
-    if weights is not None:
-        found["the network"] = Network(weights, seed)
-    return found
 
 
 def gaps(trace: Trace) -> list[str]:
