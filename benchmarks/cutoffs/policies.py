@@ -11,16 +11,13 @@ import numpy as np
 
 from tf_syncdist.cutoff import (
     BackupWorkers,
-    CutoffPolicy,
     Deadline,
     Elfving,
     FullSync,
     OrderStatistics,
-    Plan,
-    Planner,
     RoundTimes,
 )
-from tf_syncdist.cutoff.planning import PlannedPolicy, least_count
+from tf_syncdist.cutoff.planning import CutoffPolicy, Plan, PlannedPolicy, Planner, least_count
 from tf_syncdist.cutoff.policies.count_choice import best_count
 from tf_syncdist.cutoff.policies.learned import LearnedCutoff
 from tf_syncdist.cutoff.predictors import models

@@ -16,6 +16,7 @@ from benchmarks.scale.job import SmallModel, train_step
 from tf_syncdist import cutoff
 from tf_syncdist.cluster import service_process
 from tf_syncdist.cluster.roles import Standby
+from tf_syncdist.cutoff.policies.registry import serialize
 from tf_syncdist.propagation.policies import FifoPropagation, cutter
 from tf_syncdist.step.runtime.controller import RunController
 from tf_syncdist.transport.session.session import Session, SessionConfig
@@ -118,7 +119,7 @@ class EnduranceJob:
             addresses=tuple(self._addresses[:1]),
             worker=worker,
             num_workers=HOSTS,
-            cutoff=cutoff.serialize(cutoff.FullSync()),
+            cutoff=serialize(cutoff.FullSync()),
             transport="tcp",
             credentials=Credentials(insecure=True),
             standbys=tuple(Standby(address, (i,)) for i, address in enumerate(self._addresses)),

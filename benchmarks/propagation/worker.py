@@ -24,7 +24,8 @@ import tf_syncdist
 from benchmarks.propagation import clock as propagation_clock
 from benchmarks.propagation import compute as propagation_compute
 from benchmarks.propagation import models
-from tf_syncdist.propagation import FifoPropagation, PriorityPropagation, Propagation
+from tf_syncdist.propagation import FifoPropagation, PriorityPropagation
+from tf_syncdist.propagation.policies import Propagation
 
 _MODEL = flags.DEFINE_enum("model", "vgg19", list(models.MODELS), "Which model.")
 _MODE = flags.DEFINE_enum(

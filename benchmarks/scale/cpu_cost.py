@@ -22,6 +22,7 @@ from tf_syncdist.aggregation.server import AggregatorServer
 from tf_syncdist.cluster.job_secrets import job_token
 from tf_syncdist.cluster.remote import certificates
 from tf_syncdist.control.shard_config import MAX_SHARDS
+from tf_syncdist.cutoff.policies.registry import serialize
 from tf_syncdist.propagation.slices import ExchangePlan, TensorSpec, plan_evenly
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.session.session import Session, SessionConfig
@@ -75,7 +76,7 @@ def _run_part(setup: Setup, num_workers: int, num_shards: int) -> dict[str, np.n
             addresses,
             worker=0,
             num_workers=num_workers,
-            cutoff=cutoff.serialize(policy),
+            cutoff=serialize(policy),
             transport="tcp",
             credentials=Credentials.from_environment(),
         )

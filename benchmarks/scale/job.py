@@ -13,6 +13,7 @@ import numpy as np
 from tf_syncdist import cutoff
 from tf_syncdist.cluster import service_process
 from tf_syncdist.cluster.roles import Standby
+from tf_syncdist.cutoff.policies.registry import serialize
 from tf_syncdist.propagation.policies import FifoPropagation, cutter
 from tf_syncdist.propagation.slices import TensorSpec
 from tf_syncdist.step.runtime.controller import RunController
@@ -87,7 +88,7 @@ class ScaleJob:
             addresses=tuple(addresses[:1]),
             worker=0,
             num_workers=len(addresses),
-            cutoff=cutoff.serialize(cutoff.FullSync()),
+            cutoff=serialize(cutoff.FullSync()),
             transport="tcp",
             detection_seconds=detection_seconds,
             credentials=Credentials(insecure=True),

@@ -3,7 +3,8 @@
 from tf_syncdist.aggregation.rounds.rounds import Receipt, Rounds, SliceKey, SliceSpec
 from tf_syncdist.aggregation.workers.outbox import Outbox
 from tf_syncdist.aggregation.workers.part import Shard
-from tf_syncdist.cutoff import FullSync, serialize
+from tf_syncdist.cutoff import FullSync
+from tf_syncdist.cutoff.policies.registry import serialize
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.wire import messages
 

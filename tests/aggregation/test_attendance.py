@@ -12,6 +12,8 @@ from tf_syncdist.aggregation.workers import part
 from tf_syncdist.aggregation.workers.outbox import Refused
 from tf_syncdist.control.failure_detector import AWAY_SECONDS, RETURN_SECONDS
 from tf_syncdist.control.job_state import JobState
+from tf_syncdist.cutoff.planning import CutoffPolicy
+from tf_syncdist.cutoff.policies.registry import serialize
 from tf_syncdist.mixing import center_policies
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.wire import messages
@@ -23,13 +25,13 @@ class Shard:
     def __init__(
         self,
         num_workers: int,
-        policy: cutoff.CutoffPolicy,
+        policy: CutoffPolicy,
         has_come: Iterable[int] = (),
         **hello: int | str,
     ) -> None:
         self.now = 0.0
         self._num_workers = num_workers
-        self._hello = {"cutoff": cutoff.serialize(policy), **hello}
+        self._hello = {"cutoff": serialize(policy), **hello}
         self.outboxes = {}
         self.job = Job(part.Shard(self.hello_of(0), clock=lambda: self.now))
         for worker in has_come or range(num_workers):

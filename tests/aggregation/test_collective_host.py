@@ -10,7 +10,8 @@ from tf_syncdist.aggregation.coordination.collective_host import CollectiveHost
 from tf_syncdist.aggregation.coordination.combined_parts import CombinedParts
 from tf_syncdist.aggregation.rounds.round_events import RoundError
 from tf_syncdist.aggregation.rounds.rounds import Rounds
-from tf_syncdist.cutoff import BackupWorkers, FullSync, LearnedCutoff, Plan
+from tf_syncdist.cutoff import BackupWorkers, FullSync, LearnedCutoff
+from tf_syncdist.cutoff.planning import Plan
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.collectives import result_store
 from tf_syncdist.transport.collectives.description import Collective, Yields

@@ -3,7 +3,8 @@
 import pytest
 
 from tf_syncdist.aggregation.rounds.rounds import Outcome, Rounds
-from tf_syncdist.cutoff import Deadline, OrderStatistics, Plan
+from tf_syncdist.cutoff import Deadline, OrderStatistics
+from tf_syncdist.cutoff.planning import Plan
 
 from .contributing import send
 

@@ -3,7 +3,8 @@
 import numpy as np
 
 from tf_syncdist.aggregation.adaptive_cutoff.cutoff_plans import Reasons, describe
-from tf_syncdist.cutoff import Plan, RoundTimes
+from tf_syncdist.cutoff import RoundTimes
+from tf_syncdist.cutoff.planning import Plan
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
 

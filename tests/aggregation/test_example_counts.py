@@ -9,7 +9,8 @@ from tf_syncdist.aggregation.rounds.example_ledger import ExampleLedger
 from tf_syncdist.aggregation.rounds.round_events import Outcome, Progress, SliceKey, SliceSpec
 from tf_syncdist.aggregation.rounds.rounds import Rounds
 from tf_syncdist.aggregation.workers.part import Shard
-from tf_syncdist.cutoff import BackupWorkers, LearnedCutoff, serialize
+from tf_syncdist.cutoff import BackupWorkers, LearnedCutoff
+from tf_syncdist.cutoff.policies.registry import serialize
 from tf_syncdist.observability.examples import ExampleCount, describe
 from tf_syncdist.observability.reports import Report, WorkerReport
 from tf_syncdist.proto import tf_syncdist_pb2 as pb

@@ -10,11 +10,12 @@ from tf_syncdist.aggregation import shards as shards_module
 from tf_syncdist.aggregation.job import Job
 from tf_syncdist.aggregation.memory_release import MemoryRelease
 from tf_syncdist.aggregation.workers.part import Shard
+from tf_syncdist.cutoff.policies.registry import serialize
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.connection.config import SessionConfig
 
 DAY = 24 * 3600.0
-HELLO = SessionConfig(("host:1",), 0, 2, cutoff.serialize(cutoff.FullSync())).hello(0, 1)
+HELLO = SessionConfig(("host:1",), 0, 2, serialize(cutoff.FullSync())).hello(0, 1)
 
 
 def test_only_days_without_heartbeats_count_toward_the_exit(monkeypatch):

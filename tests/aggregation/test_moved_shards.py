@@ -12,6 +12,7 @@ from tf_syncdist.aggregation.shards import Shards
 from tf_syncdist.aggregation.workers.outbox import Refused
 from tf_syncdist.aggregation.workers.part import Shard
 from tf_syncdist.cluster.roles import Standby
+from tf_syncdist.cutoff.policies.registry import serialize
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.connection.config import SessionConfig
 
@@ -43,7 +44,7 @@ def count_jobs():
 
 def test_memory_threads_and_jobs_go_with_a_shard() -> None:
     standbys = tuple(Standby(f"machine{i}:1", (i,)) for i in range(2))
-    policy = cutoff.serialize(cutoff.OrderStatistics())
+    policy = serialize(cutoff.OrderStatistics())
     config = SessionConfig(("machine0:1",), 0, 2, policy, standbys=standbys)
     shards = Shards(lambda hello: Job(Shard(hello)))
     gc.collect()

@@ -14,7 +14,8 @@ import pytest
 
 from tf_syncdist.aggregation.adaptive_cutoff.model_training import Trainings
 from tf_syncdist.aggregation.adaptive_cutoff.planner_thread import Planning, TraceFile
-from tf_syncdist.cutoff import LearnedCutoff, Plan, RoundTimes, traces
+from tf_syncdist.cutoff import LearnedCutoff, RoundTimes, traces
+from tf_syncdist.cutoff.planning import Plan
 from tf_syncdist.cutoff.policies.learned import LearnedPlanner
 from tf_syncdist.cutoff.predictors import models
 

@@ -4,12 +4,13 @@ from tf_syncdist import cutoff
 from tf_syncdist.aggregation.job import Job
 from tf_syncdist.aggregation.workers.part import Shard
 from tf_syncdist.cluster.roles import Standby
+from tf_syncdist.cutoff.policies.registry import serialize
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.connection.config import SessionConfig
 
 _STANDBYS = tuple(Standby(f"host{w}:1", (w,)) for w in range(7))
 _CONFIG = SessionConfig(
-    ("host0:1",), 0, 7, cutoff.serialize(cutoff.FullSync()), transport="tcp", standbys=_STANDBYS
+    ("host0:1",), 0, 7, serialize(cutoff.FullSync()), transport="tcp", standbys=_STANDBYS
 )
 
 

@@ -11,15 +11,8 @@ from tf_syncdist.aggregation.rounds.rounds import (
     SliceKey,
     Verdict,
 )
-from tf_syncdist.cutoff import (
-    BackupWorkers,
-    CutoffPolicy,
-    Decision,
-    FullSync,
-    Plan,
-    RoundTimes,
-    SliceView,
-)
+from tf_syncdist.cutoff import BackupWorkers, FullSync, RoundTimes, SliceView
+from tf_syncdist.cutoff.planning import CutoffPolicy, Decision, Plan
 
 from .contributing import TWO, send
 

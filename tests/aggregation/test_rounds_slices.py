@@ -3,7 +3,8 @@
 import pytest
 
 from tf_syncdist.aggregation.rounds.rounds import Outcome, Rounds, Verdict
-from tf_syncdist.cutoff import BackupWorkers, Deadline, LearnedCutoff, Plan
+from tf_syncdist.cutoff import BackupWorkers, Deadline, LearnedCutoff
+from tf_syncdist.cutoff.planning import Plan
 
 from .contributing import TWO, send
 

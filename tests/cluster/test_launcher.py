@@ -141,6 +141,7 @@ def test_the_first_failure_has_the_last_word(launch: Launch) -> None:
     script = """
         import json, os, sys
         from tf_syncdist import cutoff
+        from tf_syncdist.cutoff.policies.registry import serialize
         from tf_syncdist.transport.session.session import Session, SessionConfig
         config = json.loads(os.environ["TF_CONFIG"])
         if config["task"]["index"] == 0:
@@ -148,7 +149,7 @@ def test_the_first_failure_has_the_last_word(launch: Launch) -> None:
                 import a_module_that_is_not_there
             except ImportError:
                 raise ValueError("two\\nlines")
-        policy = cutoff.serialize(cutoff.FullSync())
+        policy = serialize(cutoff.FullSync())
         config = SessionConfig((config["cluster"]["worker"][0],), 1, 2, policy)
         try:
             Session(config._replace(connect_timeout_seconds=50.0), print)
@@ -174,6 +175,7 @@ def test_nobody_waits_for_a_worker_that_will_never_join(launch: Launch) -> None:
     script = """
         import json, os, sys, time
         from tf_syncdist import cutoff
+        from tf_syncdist.cutoff.policies.registry import serialize
         from tf_syncdist.errors import WaitTimeoutError
         from tf_syncdist.transport.session.session import Session, SessionConfig
         from tf_syncdist.transport.wire.credentials import Credentials
@@ -183,7 +185,7 @@ def test_nobody_waits_for_a_worker_that_will_never_join(launch: Launch) -> None:
             while not os.path.exists("up"):
                 time.sleep(0.02)
             sys.exit(3)
-        policy = cutoff.serialize(cutoff.FullSync())
+        policy = serialize(cutoff.FullSync())
         config = SessionConfig(tuple(config["cluster"]["ps"]), index, 2, policy)
         config = config._replace(address=workers[index], workers=workers, detection_seconds=30.0)
         config = config._replace(credentials=Credentials.from_environment())

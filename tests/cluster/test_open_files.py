@@ -9,6 +9,7 @@ import pytest
 
 from tf_syncdist import cutoff
 from tf_syncdist.cluster.service_process import program
+from tf_syncdist.cutoff.policies.registry import serialize
 from tf_syncdist.errors import ServiceError
 from tf_syncdist.transport.session.session import Session, SessionConfig
 
@@ -37,7 +38,7 @@ def test_a_service_raises_its_limit_as_far_as_it_may() -> None:
 
 def test_a_job_is_refused_that_has_more_workers_than_the_service_may_have_connections() -> None:
     with service(300, 300) as (_, address):
-        config = SessionConfig((address,), 0, 200, cutoff.serialize(cutoff.FullSync()))
+        config = SessionConfig((address,), 0, 200, serialize(cutoff.FullSync()))
         with pytest.raises(ServiceError, match="200 workers .* open files.* hard limit of 300"):
             Session(config, lambda text: None)
 

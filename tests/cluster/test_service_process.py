@@ -22,6 +22,7 @@ from tf_syncdist.cluster import service_process
 from tf_syncdist.cluster.ports import ANY_HOST, is_loopback, listening_host, reserve_ports
 from tf_syncdist.cluster.roles import ClusterRole
 from tf_syncdist.cluster.service_process import UNFINISHED_STATUS, ChildAggregator, program
+from tf_syncdist.cutoff.policies.registry import serialize
 from tf_syncdist.errors import AggregatorUnreachableError, ClusterConfigError, ServiceError
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.session.session import Session, SessionConfig
@@ -53,7 +54,7 @@ def join(
     port: int, num_workers: int = 1, worker: int = 0, credentials: Credentials = NO_CREDENTIALS
 ) -> Session:
     """Opens the session of a worker."""
-    policy = cutoff.serialize(cutoff.FullSync())
+    policy = serialize(cutoff.FullSync())
     config = SessionConfig(
         (f"127.0.0.1:{port}",), worker, num_workers, policy, credentials=credentials
     )

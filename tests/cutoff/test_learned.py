@@ -5,12 +5,11 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from tf_syncdist import cutoff
-from tf_syncdist.cutoff import LearnedCutoff, Plan, RoundTimes, SliceView
-from tf_syncdist.cutoff.planning import least_count
+from tf_syncdist.cutoff import LearnedCutoff, RoundTimes, SliceView
+from tf_syncdist.cutoff.planning import Plan, least_count
 from tf_syncdist.cutoff.policies import replay
-from tf_syncdist.cutoff.policies.learned import LearnedPlanner
-from tf_syncdist.cutoff.policies.training import untrained
+from tf_syncdist.cutoff.policies.learned import LearnedPlanner, untrained
+from tf_syncdist.cutoff.policies.registry import deserialize, serialize
 from tf_syncdist.cutoff.predictors import models
 from tf_syncdist.cutoff.predictors.models import RunTimeModel
 from tf_syncdist.errors import RunTimeModelError
@@ -199,7 +198,7 @@ def test_arguments_that_make_no_sense_are_refused(arguments: dict, part: str) ->
 
 def test_the_policy_travels_and_decides_as_planned() -> None:
     policy = LearnedCutoff("model.npz", 200, 0.5, 7)
-    assert cutoff.deserialize(cutoff.serialize(policy)) == policy
+    assert deserialize(serialize(policy)) == policy
     assert policy.replicas_to_aggregate(10) == 10
     view = SliceView(1.0, 0.0, 6, 10, 10, Plan(7, 0.9, "why"))
     assert not policy.decide(view).close

@@ -4,7 +4,8 @@ import numpy as np
 import pytest
 
 from tf_syncdist.aggregation.rounds.rounds import Outcome, Rounds, SliceKey
-from tf_syncdist.cutoff import LearnedCutoff, Plan, RoundTimes
+from tf_syncdist.cutoff import LearnedCutoff, RoundTimes
+from tf_syncdist.cutoff.planning import Plan
 from tf_syncdist.cutoff.policies.pause_limit import PauseLimit
 
 from ..aggregation.contributing import SPEC

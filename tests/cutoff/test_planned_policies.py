@@ -5,7 +5,8 @@ import math
 import numpy as np
 import pytest
 
-from tf_syncdist.cutoff import Elfving, OrderStatistics, Plan, Planner, RoundTimes, SliceView
+from tf_syncdist.cutoff import Elfving, OrderStatistics, RoundTimes, SliceView
+from tf_syncdist.cutoff.planning import Plan, Planner
 
 PLANNED = [Elfving(), OrderStatistics()]
 

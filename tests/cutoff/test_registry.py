@@ -5,14 +5,15 @@ import pytest
 from tf_syncdist import cutoff
 from tf_syncdist.cutoff import (
     BackupWorkers,
-    CutoffPolicy,
     Deadline,
     Elfving,
     FullSync,
     OrderStatistics,
     SliceView,
 )
+from tf_syncdist.cutoff.planning import CutoffPolicy
 from tf_syncdist.cutoff.policies import registry
+from tf_syncdist.cutoff.policies.registry import deserialize, serialize
 
 POLICIES = [FullSync(), BackupWorkers(0), BackupWorkers(1), BackupWorkers(3)]
 OTHERS = [Deadline(0.5), Deadline(2, min_fraction=1), Elfving(7), OrderStatistics(3, 0.5)]
@@ -61,11 +62,11 @@ def test_a_number_of_backup_workers_that_is_none_is_refused(b: object) -> None:
 
 @pytest.mark.parametrize("policy", POLICIES + OTHERS)
 def test_a_policy_arrives_as_it_left(policy: CutoffPolicy) -> None:
-    text = cutoff.serialize(policy)
-    assert cutoff.deserialize(text) == policy
+    text = serialize(policy)
+    assert deserialize(text) == policy
     assert type(policy).from_config(policy.get_config()) == policy
     # All workers must say the same, letter by letter.
-    assert text == cutoff.serialize(cutoff.deserialize(text))
+    assert text == serialize(deserialize(text))
 
 
 class Homemade:
@@ -78,7 +79,7 @@ class Homemade:
 def test_only_policies_that_the_service_knows_are_serialized() -> None:
     for stranger in (Homemade(), type("FullSync", (Homemade,), {})(), FullSync, None):
         with pytest.raises(ValueError, match="BackupWorkers, .*FullSync") as error:
-            cutoff.serialize(stranger)
+            serialize(stranger)
         assert "cutoff=" in str(error.value)
 
 
@@ -114,7 +115,7 @@ def test_only_policies_that_the_service_knows_are_serialized() -> None:
 )
 def test_other_texts_are_refused_with_an_example(text: str) -> None:
     with pytest.raises(ValueError, match="Expected a cutoff policy such as") as error:
-        cutoff.deserialize(text)
+        deserialize(text)
     assert repr(text[:200]) in str(error.value)
     assert len(str(error.value)) < 1000
 

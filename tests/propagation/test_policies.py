@@ -5,13 +5,14 @@ import json
 
 import pytest
 
-from tf_syncdist.propagation import (
-    FifoPropagation,
-    PriorityPropagation,
+from tf_syncdist.propagation import FifoPropagation, PriorityPropagation
+from tf_syncdist.propagation.policies import (
+    MAX_CREDIT_BYTES,
+    MAX_SLICE_ELEMENTS,
     Propagation,
+    cutter,
     serialize,
 )
-from tf_syncdist.propagation.policies import MAX_CREDIT_BYTES, MAX_SLICE_ELEMENTS, cutter
 from tf_syncdist.propagation.slices import TensorSpec, plan, plan_by_priority
 
 ALL: list[Propagation] = [

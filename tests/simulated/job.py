@@ -10,7 +10,8 @@ from tf_syncdist import cutoff
 from tf_syncdist.cluster.roles import Standby
 from tf_syncdist.control.job_state import newest
 from tf_syncdist.control.quorum import may_take_over
-from tf_syncdist.cutoff.planning import least_count
+from tf_syncdist.cutoff.planning import CutoffPolicy, least_count
+from tf_syncdist.cutoff.policies.registry import serialize
 from tf_syncdist.propagation.policies import MAX_CREDIT_BYTES
 from tf_syncdist.transport.session.session import Session, SessionConfig
 
@@ -84,7 +85,7 @@ class Settings(NamedTuple):
     layered: bool = False
     scatters: bool = False
     timeout_seconds: float = 600.0
-    policy: cutoff.CutoffPolicy | None = None
+    policy: CutoffPolicy | None = None
     staggered: bool = False
 
     @property
@@ -283,7 +284,7 @@ class Job:
             cluster=(tuple(host.address for host in self._named), ()),
             elastic=bool(self.settings.first),
             min_workers=self.settings.first or 1,
-            cutoff=cutoff.serialize(self.settings.policy or cutoff.BackupWorkers(self.settings.b)),
+            cutoff=serialize(self.settings.policy or cutoff.BackupWorkers(self.settings.b)),
             credentials=self.network,
             timeout_seconds=self.settings.timeout_seconds,
         )

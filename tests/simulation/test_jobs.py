@@ -5,8 +5,8 @@ import heapq
 import numpy as np
 import pytest
 
-from tf_syncdist.cutoff import BackupWorkers, Decision, FullSync, OrderStatistics
-from tf_syncdist.cutoff.planning import Plan
+from tf_syncdist.cutoff import BackupWorkers, FullSync, OrderStatistics
+from tf_syncdist.cutoff.planning import Decision, Plan
 from tf_syncdist.cutoff.policies.replay import static_throughputs
 from tf_syncdist.simulation import comparison, laws
 from tf_syncdist.simulation.jobs import simulate

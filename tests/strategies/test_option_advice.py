@@ -16,7 +16,8 @@ import pytest
 
 from tf_syncdist.aggregation.data_checks import skewed_parts
 from tf_syncdist.cluster.roles import ClusterRole, resolve
-from tf_syncdist.cutoff import LearnedCutoff, waits_for_all
+from tf_syncdist.cutoff import LearnedCutoff
+from tf_syncdist.cutoff.policies.registry import waits_for_all
 from tf_syncdist.observability import examples
 from tf_syncdist.observability.diagnosis import MeasuredUpdates
 from tf_syncdist.observability.option_advice import Problem, advise

@@ -15,6 +15,7 @@ from tf_syncdist.aggregation.server import AggregatorServer
 from tf_syncdist.aggregation.workers.limits import DEFAULT_LIMITS, Limits
 from tf_syncdist.cluster.roles import Standby
 from tf_syncdist.control.failure_detector import FailureDetector
+from tf_syncdist.cutoff.policies.registry import serialize
 from tf_syncdist.propagation.policies import FifoPropagation, cutter
 from tf_syncdist.propagation.slices import TensorSpec
 from tf_syncdist.step.runtime.controller import RunController
@@ -199,7 +200,7 @@ class Service:
             addresses=tuple(f"127.0.0.1:{s.port}" for s in self.servers),
             worker=0,
             num_workers=num_workers,
-            cutoff=cutoff.serialize(cutoff.BackupWorkers(b)),
+            cutoff=serialize(cutoff.BackupWorkers(b)),
             connect_timeout_seconds=_CONNECT_SECONDS,
             timeout_seconds=_DEADLINE_SECONDS,
         )._replace(**config)

@@ -12,13 +12,14 @@ from tf_syncdist import cutoff
 from tf_syncdist.aggregation.job import Job
 from tf_syncdist.aggregation.workers.outbox import Outbox
 from tf_syncdist.aggregation.workers.part import Shard
+from tf_syncdist.cutoff.policies.registry import serialize
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.wire import messages
 
 
 def hello(worker: int, num_workers: int, b: int, **changes: object) -> pb.Hello:
     """A worker's first message."""
-    policy = cutoff.serialize(cutoff.BackupWorkers(b))
+    policy = serialize(cutoff.BackupWorkers(b))
     config = {
         "protocol": messages.PROTOCOL,
         "num_shards": 1,

@@ -8,8 +8,10 @@ import numpy as np
 import pytest
 
 from tf_syncdist import cutoff
-from tf_syncdist.cutoff import CutoffPolicy, Deadline, OrderStatistics, traces
+from tf_syncdist.cutoff import Deadline, OrderStatistics, traces
+from tf_syncdist.cutoff.planning import CutoffPolicy
 from tf_syncdist.cutoff.policies.order_statistics import OrderStatisticsPlanner
+from tf_syncdist.cutoff.policies.registry import serialize
 from tf_syncdist.errors import ServiceError
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
@@ -23,7 +25,7 @@ def start(serve: Serve, policy: CutoffPolicy, shards: int = 1, num_workers: int 
 
     It keeps all results: who needs one when the others have ended could be given no state.
     """
-    text = cutoff.serialize(policy)
+    text = serialize(policy)
     return serve(num_workers, shards=shards, cutoff=text, history_rounds=200)
 
 
@@ -135,7 +137,7 @@ def test_all_shards_close_as_the_first_one_plans(
 
 @pytest.mark.parametrize("policy", [Deadline(1.0), OrderStatistics(), cutoff.BackupWorkers(1)])
 def test_sums_in_order_need_all_workers(serve: Serve, policy: CutoffPolicy) -> None:
-    service = serve(3, cutoff=cutoff.serialize(policy), deterministic=True)
+    service = serve(3, cutoff=serialize(policy), deterministic=True)
     with pytest.raises(ServiceError, match="Received: deterministic=True, cutoff="):
         service.session(0)
 

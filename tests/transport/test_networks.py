@@ -14,6 +14,7 @@ import pytest
 from tf_syncdist import cutoff
 from tf_syncdist.aggregation.server import AggregatorServer
 from tf_syncdist.cluster.roles import Standby
+from tf_syncdist.cutoff.policies.registry import serialize
 from tf_syncdist.propagation.slices import TensorSpec, plan
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.connection import heartbeat
@@ -157,7 +158,7 @@ def test_a_service_may_come_back_at_another_address(vanishes: bool) -> None:
             addresses=(names.target(host, port),),
             worker=0,
             num_workers=2,
-            cutoff=cutoff.serialize(cutoff.BackupWorkers(0)),
+            cutoff=serialize(cutoff.BackupWorkers(0)),
             timeout_seconds=60.0,
             transport="grpc",
             credentials=credentials,
@@ -190,7 +191,7 @@ def test_a_service_may_have_no_name_before_it_runs() -> None:
         address = names.target("ps-0.example", server.port)
         begins = threading.Timer(9.5, names.addresses.update, ({"ps-0.example": "127.0.0.1"},))
         begins.start()
-        policy = cutoff.serialize(cutoff.BackupWorkers(0))
+        policy = serialize(cutoff.BackupWorkers(0))
         config = SessionConfig((address,), 0, 1, policy, connect_timeout_seconds=14.0)
         with closing(Session(config, print)):
             begins.join()

@@ -19,6 +19,7 @@ from tf_syncdist.aggregation.reduce.slice_sums import DenseSlice
 from tf_syncdist.aggregation.rounds.rounds import Rounds
 from tf_syncdist.cluster.ports import reserve_ports
 from tf_syncdist.cluster.service_process import ChildAggregator
+from tf_syncdist.cutoff.policies.registry import serialize
 from tf_syncdist.errors import ServiceError
 from tf_syncdist.transport.collectives.description import Collective
 from tf_syncdist.transport.session import reconnection
@@ -194,7 +195,7 @@ def test_errors_of_a_service_that_is_a_process(place: str, once: bool, tmp_path:
         variables = {"PYTHONPATH": f"{tmp_path}{os.pathsep}{package_root}"}
         child = ChildAggregator(address, False, variables=variables, on_event=events.append)
         stack.callback(child.close)
-        policy = cutoff.serialize(cutoff.FullSync())
+        policy = serialize(cutoff.FullSync())
         config = SessionConfig((address,), 0, 2, policy, transport="tcp", min_workers=2)
         sessions = [Session(config._replace(worker=w), print) for w in range(2)]
         workers = [Worker(stack.enter_context(contextlib.closing(one))) for one in sessions]

@@ -23,6 +23,7 @@ from tf_syncdist.aggregation.rounds.rounds import Outcome
 from tf_syncdist.aggregation.server import Shards
 from tf_syncdist.aggregation.workers.outbox import Outbox, Refused
 from tf_syncdist.aggregation.workers.part import Shard
+from tf_syncdist.cutoff.policies.registry import serialize
 from tf_syncdist.propagation.slices import TensorSpec, plan
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.session.session import Session
@@ -198,7 +199,7 @@ class Arena:
     """A service on which two workers do rounds all the time, and strangers join."""
 
     def __init__(self, serve: Serve) -> None:
-        policy = cutoff.serialize(cutoff.BackupWorkers(STRANGERS))
+        policy = serialize(cutoff.BackupWorkers(STRANGERS))
         self.service = serve(
             STRANGERS + 2, cutoff=policy, history_rounds=0, history_bytes=0, transport="auto"
         )

@@ -3,7 +3,6 @@
 import contextlib
 from collections.abc import Callable, Iterator
 
-from tf_syncdist import cutoff
 from tf_syncdist.aggregation.adaptive_cutoff.cutoff_plans import CutoffPlans
 from tf_syncdist.aggregation.reduce import contributions
 from tf_syncdist.aggregation.reduce.delivery import Delivery
@@ -20,6 +19,7 @@ from tf_syncdist.aggregation.rounds.rounds import Rounds
 from tf_syncdist.aggregation.workers.outbox import Outbox, Refused
 from tf_syncdist.aggregation.workers.part import JobPart, Shard
 from tf_syncdist.aggregation.workers.rejections import invalid
+from tf_syncdist.cutoff.planning import Plan
 from tf_syncdist.propagation.slices import ITEM_BYTES
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
@@ -76,7 +76,7 @@ class AllReduce(JobPart):
         except Exception as e:  # noqa: BLE001 - the shard recovers from worker snapshots
             self._fail(e)
 
-    def _take_plan(self, step: int, plan: cutoff.Plan) -> None:
+    def _take_plan(self, step: int, plan: Plan) -> None:
         """Applies the straggler policy's plan for round `step`. Called on the planner thread."""
         with self.act():
             self.cutoffs.announce(plan)

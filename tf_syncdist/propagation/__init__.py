@@ -1,17 +1,5 @@
 """Communication scheduling: how gradients are sliced, and in which order they are sent."""
 
-from tf_syncdist.propagation.policies import (
-    AutoPropagation,
-    FifoPropagation,
-    PriorityPropagation,
-    Propagation,
-    serialize,
-)
+from tf_syncdist.propagation.policies import FifoPropagation, PriorityPropagation
 
-__all__ = [
-    "AutoPropagation",
-    "FifoPropagation",
-    "PriorityPropagation",
-    "Propagation",
-    "serialize",
-]
+__all__ = ["FifoPropagation", "PriorityPropagation"]

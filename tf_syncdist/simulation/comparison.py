@@ -6,8 +6,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from tf_syncdist.cutoff import BackupWorkers, CutoffPolicy, Plan
-from tf_syncdist.cutoff.planning import PlannedPolicy, least_count
+from tf_syncdist.cutoff import BackupWorkers
+from tf_syncdist.cutoff.planning import CutoffPolicy, Plan, PlannedPolicy, least_count
 from tf_syncdist.cutoff.policies.count_choice import best_count
 from tf_syncdist.cutoff.policies.learned import Lesson
 from tf_syncdist.cutoff.policies.replay import oracle_throughput, static_throughputs

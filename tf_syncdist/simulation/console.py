@@ -8,15 +8,8 @@ from pathlib import Path
 import numpy as np
 from absl import flags
 
-from tf_syncdist.cutoff import (
-    BackupWorkers,
-    CutoffPolicy,
-    Deadline,
-    Elfving,
-    FullSync,
-    OrderStatistics,
-    traces,
-)
+from tf_syncdist.cutoff import BackupWorkers, Deadline, Elfving, FullSync, OrderStatistics, traces
+from tf_syncdist.cutoff.planning import CutoffPolicy
 from tf_syncdist.cutoff.policies import training
 from tf_syncdist.cutoff.policies.compute_threshold import ComputeThreshold
 from tf_syncdist.cutoff.policies.learned import LearnedCutoff, Lesson

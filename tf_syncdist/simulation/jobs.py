@@ -8,7 +8,7 @@ import numpy as np
 
 from tf_syncdist.aggregation.rounds.round_events import Closed, Outcome, SliceKey, SliceSpec
 from tf_syncdist.aggregation.rounds.rounds import Rounds
-from tf_syncdist.cutoff import CutoffPolicy, Plan, Planner
+from tf_syncdist.cutoff.planning import CutoffPolicy, Plan, Planner
 from tf_syncdist.cutoff.policies.learned import Lesson
 from tf_syncdist.cutoff.predictors.models import RunTimeModel
 from tf_syncdist.simulation.host_pauses import HostPauses, PauseSchedule

@@ -22,7 +22,7 @@ from tf_syncdist.keras_hooks.fit_hooks import FitHooks
 from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.keras_hooks.script_checks import task_type
 from tf_syncdist.observability.reports import LocalReport, Report
-from tf_syncdist.propagation import Propagation
+from tf_syncdist.propagation.policies import Propagation
 from tf_syncdist.step.common_variables import CommonState, optimizer_variables
 from tf_syncdist.step.runtime.controller import RunController
 from tf_syncdist.step.step_tracing import StepTracer, TracerHost

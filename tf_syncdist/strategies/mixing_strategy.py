@@ -8,7 +8,8 @@ import tensorflow as tf
 
 from tf_syncdist.checkpoints.trainee import Setting
 from tf_syncdist.cluster import roles
-from tf_syncdist.cutoff import FullSync, serialize
+from tf_syncdist.cutoff import FullSync
+from tf_syncdist.cutoff.policies.registry import serialize
 from tf_syncdist.data import sharding
 from tf_syncdist.data.batches import rows
 from tf_syncdist.data.input_plan import Reading
@@ -20,7 +21,7 @@ from tf_syncdist.keras_hooks.fit_hooks import FitHooks
 from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.option_table import Trait
 from tf_syncdist.propagation import FifoPropagation
-from tf_syncdist.propagation import serialize as serialize_propagation
+from tf_syncdist.propagation.policies import serialize as serialize_propagation
 from tf_syncdist.step.step_graph import run_in_graph
 from tf_syncdist.strategies.base import KerasStrategy
 from tf_syncdist.strategies.learners.learners import Learners, LearnerStep, LearnerTracer, Mixer

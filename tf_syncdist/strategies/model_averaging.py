@@ -8,7 +8,8 @@ from typing import Any
 import keras
 import tensorflow as tf
 
-from tf_syncdist.cutoff import CutoffPolicy, serialize, waits_for_all
+from tf_syncdist.cutoff.planning import CutoffPolicy
+from tf_syncdist.cutoff.policies.registry import serialize, waits_for_all
 from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.mixing import averaging
 from tf_syncdist.observability.mixing_reports import Exchanges, MixingReport

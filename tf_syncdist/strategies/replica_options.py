@@ -3,18 +3,13 @@
 import dataclasses
 
 from tf_syncdist.cluster.roles import ClusterRole
-from tf_syncdist.cutoff import (
-    CutoffPolicy,
-    FullSync,
-    LearnedCutoff,
-    is_fixed,
-    serialize,
-    waits_for_all,
-)
+from tf_syncdist.cutoff import FullSync, LearnedCutoff
+from tf_syncdist.cutoff.planning import CutoffPolicy
+from tf_syncdist.cutoff.policies.registry import is_fixed, serialize, waits_for_all
 from tf_syncdist.option_table import Ability, Trait, Traits, check, limit
-from tf_syncdist.propagation import FifoPropagation, PriorityPropagation, Propagation
-from tf_syncdist.propagation import serialize as serialize_propagation
-from tf_syncdist.propagation.policies import NetworkPropagation
+from tf_syncdist.propagation import FifoPropagation, PriorityPropagation
+from tf_syncdist.propagation.policies import NetworkPropagation, Propagation
+from tf_syncdist.propagation.policies import serialize as serialize_propagation
 from tf_syncdist.step.compression.settings import LowRankCompression
 from tf_syncdist.step.runtime.step_exchanges import POLICIES
 from tf_syncdist.step.step_capabilities import StepCapabilities, capabilities_of

@@ -6,7 +6,8 @@ from typing import Any
 
 import tensorflow as tf
 
-from tf_syncdist.cutoff import CutoffPolicy, waits_for_all
+from tf_syncdist.cutoff.planning import CutoffPolicy
+from tf_syncdist.cutoff.policies.registry import waits_for_all
 from tf_syncdist.data import sharding
 from tf_syncdist.data.batches import rows
 from tf_syncdist.data.input_plan import (
@@ -20,8 +21,7 @@ from tf_syncdist.keras_hooks import keras_call, legacy_keras, patches
 from tf_syncdist.keras_hooks.frame_filter import filter_frames
 from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.option_table import Trait, limit
-from tf_syncdist.propagation import AutoPropagation, Propagation
-from tf_syncdist.propagation.policies import NetworkPropagation
+from tf_syncdist.propagation.policies import AutoPropagation, NetworkPropagation, Propagation
 from tf_syncdist.step.batch_statistics import (
     MIN_NORMALIZED_ROWS,
     has_local_layers,

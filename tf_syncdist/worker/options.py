@@ -13,14 +13,12 @@ from tf_syncdist.cluster.job_secrets import TOKEN_VARIABLE
 from tf_syncdist.cluster.launcher.output import TERMINAL_VARIABLE
 from tf_syncdist.cluster.ports import machine_of, port_of_page
 from tf_syncdist.cluster.roles import ClusterRole
-from tf_syncdist.cutoff import BackupWorkers, CutoffPolicy, FullSync, serialize
+from tf_syncdist.cutoff import BackupWorkers, FullSync
+from tf_syncdist.cutoff.planning import CutoffPolicy
+from tf_syncdist.cutoff.policies.registry import serialize
 from tf_syncdist.observability.timeline import Timeline, task_path
-from tf_syncdist.propagation import (
-    AutoPropagation,
-    FifoPropagation,
-    PriorityPropagation,
-    Propagation,
-)
+from tf_syncdist.propagation import FifoPropagation, PriorityPropagation
+from tf_syncdist.propagation.policies import AutoPropagation, Propagation
 from tf_syncdist.transport.wire.credentials import Credentials
 
 COMPRESSIONS = {None: None, "float16": tf.float16, "bfloat16": tf.bfloat16}

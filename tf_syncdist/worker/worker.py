@@ -15,8 +15,7 @@ from tf_syncdist.cluster.roles import ClusterRole
 from tf_syncdist.data.job_inputs import JobInputs, OrderAgreement
 from tf_syncdist.hashing import stable_hash
 from tf_syncdist.option_table import Trait, Traits
-from tf_syncdist.propagation import Propagation
-from tf_syncdist.propagation.policies import cutter
+from tf_syncdist.propagation.policies import Propagation, cutter
 from tf_syncdist.step.common_variables import CommonState
 from tf_syncdist.step.runtime.controller import RunController
 from tf_syncdist.step.runtime.weight_vote import Ballot

@@ -10,6 +10,7 @@ import tensorflow as tf
 
 import tf_syncdist
 from tf_syncdist import propagation
+from tf_syncdist.propagation.policies import AutoPropagation
 
 LAYERS = 4
 ELEMENTS = 250_000
@@ -17,7 +18,7 @@ PASS_SECONDS = 0.1
 
 _NAMES = {
     "fifo": propagation.FifoPropagation,
-    "auto": propagation.AutoPropagation,
+    "auto": AutoPropagation,
     "priority": propagation.PriorityPropagation,
 }
 

@@ -16,9 +16,7 @@ FAULT, STEPS = os.environ["FAULT"], task.ARGUMENTS["steps"]
 IS_RESTARTED = os.environ.get("TF_SYNCDIST_RESTARTS", "0") != "0"
 SCORES = [5.0, 1.0, 4.0, 3.0]
 # As between hosts, this one waits for the sums only after the step's graph has offered them.
-options = (
-    {"propagation": tf_syncdist.propagation.AutoPropagation()} if FAULT == "later step" else {}
-)
+options = {"propagation": "auto"} if FAULT == "later step" else {}
 strategy = task.sync_replicas(**options)
 ME = strategy.worker_index
 keras.utils.set_random_seed(0)

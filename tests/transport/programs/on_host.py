@@ -19,6 +19,7 @@ import numpy as np
 from tf_syncdist import cutoff
 from tf_syncdist.cluster.ports import port_of_page
 from tf_syncdist.cluster.roles import role_in
+from tf_syncdist.cutoff.policies.registry import serialize
 from tf_syncdist.propagation.policies import FifoPropagation, cutter
 from tf_syncdist.propagation.slices import TensorSpec
 from tf_syncdist.step.runtime.controller import RunController
@@ -95,7 +96,7 @@ def main(directory: str, options: str) -> None:
         addresses=role.service_addresses,
         worker=me,
         num_workers=workers,
-        cutoff=cutoff.serialize(cutoff.BackupWorkers(given["b"])),
+        cutoff=serialize(cutoff.BackupWorkers(given["b"])),
         address=role.address,
         detection_seconds=given["detection_seconds"],
         credentials=Credentials.from_environment(insecure=True),

@@ -13,6 +13,7 @@ import numpy as np
 
 from tf_syncdist import cutoff
 from tf_syncdist.aggregation.rounds.rounds import Outcome
+from tf_syncdist.cutoff.policies.registry import serialize
 from tf_syncdist.errors import SyncDistError
 from tf_syncdist.propagation.slices import TensorSpec, plan
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
@@ -56,7 +57,7 @@ def main(address: str, worker: str, workers: str) -> None:
         (address,),
         int(worker),
         int(workers),
-        cutoff.serialize(cutoff.BackupWorkers(0)),
+        serialize(cutoff.BackupWorkers(0)),
         transport="auto",
         history_rounds=1,
         history_bytes=0,

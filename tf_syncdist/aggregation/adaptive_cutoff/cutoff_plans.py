@@ -12,7 +12,9 @@ from tf_syncdist.aggregation.adaptive_cutoff.planner_thread import Planning, Tra
 from tf_syncdist.aggregation.rounds.round_events import Closed
 from tf_syncdist.aggregation.workers.part import JobPart, Shard
 from tf_syncdist.aggregation.workers.rejections import invalid
-from tf_syncdist.cutoff import Plan, RoundTimes, is_fixed
+from tf_syncdist.cutoff import RoundTimes
+from tf_syncdist.cutoff.planning import Plan
+from tf_syncdist.cutoff.policies.registry import is_fixed
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
 _RECENT_ROUNDS = 100

@@ -7,7 +7,8 @@ import time
 from collections.abc import Callable
 
 from tf_syncdist.aggregation.adaptive_cutoff.model_training import Trainings
-from tf_syncdist.cutoff import Plan, Planner, RoundTimes, traces
+from tf_syncdist.cutoff import RoundTimes, traces
+from tf_syncdist.cutoff.planning import Plan, Planner
 from tf_syncdist.cutoff.policies.learned import LearnedPlanner
 from tf_syncdist.errors import TraceError
 

@@ -17,7 +17,8 @@ from tf_syncdist.aggregation.coordination.waiting_rules import (
 from tf_syncdist.aggregation.rounds.round_events import RoundError
 from tf_syncdist.aggregation.workers.outbox import Outbox
 from tf_syncdist.aggregation.workers.part import JobPart, Shard
-from tf_syncdist.cutoff import Decision, SliceView
+from tf_syncdist.cutoff import SliceView
+from tf_syncdist.cutoff.planning import Decision
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.collectives import chunks
 from tf_syncdist.transport.collectives.description import Key, key_of

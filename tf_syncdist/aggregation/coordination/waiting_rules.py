@@ -4,7 +4,7 @@ import dataclasses
 from collections.abc import Callable, Collection, Sequence
 from typing import NamedTuple
 
-from tf_syncdist.cutoff import Decision
+from tf_syncdist.cutoff.planning import Decision
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
 

@@ -12,7 +12,9 @@ from tf_syncdist.aggregation.rounds.round_timer import RoundTimer
 from tf_syncdist.aggregation.rounds.worker_times import WorkerTimes
 from tf_syncdist.control.quorum import Quorum
 from tf_syncdist.control.roster import Roster
-from tf_syncdist.cutoff import CutoffPolicy, Decision, FullSync, Plan, SliceView, is_fixed
+from tf_syncdist.cutoff import FullSync, SliceView
+from tf_syncdist.cutoff.planning import CutoffPolicy, Decision, Plan
+from tf_syncdist.cutoff.policies.registry import is_fixed
 from tf_syncdist.propagation.slices import ITEM_BYTES
 
 # Also of rounds without many bytes no more are kept, for a worker that is that far behind.

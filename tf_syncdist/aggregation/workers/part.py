@@ -16,6 +16,7 @@ from tf_syncdist.control.admission import check_hello
 from tf_syncdist.control.quorum import Quorum
 from tf_syncdist.control.shard_config import ShardConfig
 from tf_syncdist.cutoff.policies.pause_limit import PauseLimit
+from tf_syncdist.cutoff.policies.registry import deserialize, is_fixed, waits_for_all
 from tf_syncdist.mixing import center_policies
 from tf_syncdist.observability.lines import unfailing
 from tf_syncdist.option_table import Trait, check, traits_named
@@ -66,10 +67,10 @@ class Shard:
         self.handlers: dict[str, Callable[..., tuple[Closed, ...] | None]] = {}
         self.traits = traits_named(hello.traits)
         try:
-            self.policy = cutoff.deserialize(hello.cutoff)
+            self.policy = deserialize(hello.cutoff)
             if Trait.AUTO_SHARES in self.traits and isinstance(self.policy, cutoff.LearnedCutoff):
                 self.policy = PauseLimit(**self.policy.get_config())
-            self.waits_for_all = cutoff.waits_for_all(self.policy)
+            self.waits_for_all = waits_for_all(self.policy)
             self.center_policy = center_policies.deserialize(hello.center) if hello.center else None
             if hello.deterministic and not self.waits_for_all:
                 received = f"cutoff={hello.cutoff}"
@@ -93,7 +94,7 @@ class Shard:
                 hello.steps_ahead,
                 follows=hello.shard > 0,
                 quorum=self.quorum,
-                is_timed=bool(record_trace) or not cutoff.is_fixed(self.policy),
+                is_timed=bool(record_trace) or not is_fixed(self.policy),
                 elastic=hello.elastic,
             )
         except ValueError as e:

@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 from tf_syncdist.cluster.roles import Standby
 from tf_syncdist.control.shard_config import min_detection_seconds, timer_scale
-from tf_syncdist.cutoff import deserialize, waits_for_all
+from tf_syncdist.cutoff.policies.registry import deserialize, waits_for_all
 from tf_syncdist.observability.timeline import Timeline
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.wire import messages

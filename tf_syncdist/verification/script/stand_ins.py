@@ -18,7 +18,7 @@ import tensorflow as tf
 
 import tf_syncdist
 from tf_syncdist.cluster import roles
-from tf_syncdist.cutoff import waits_for_all
+from tf_syncdist.cutoff.policies.registry import waits_for_all
 from tf_syncdist.observability.reports import LocalReport, Report
 from tf_syncdist.verification.plans import ScriptStopped
 from tf_syncdist.verification.script import replica_numbers
