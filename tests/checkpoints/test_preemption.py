@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from tf_syncdist.checkpoints.backup_directory import BackupDirectory
+from tf_syncdist.checkpoints.checkpoint import Checkpoint
 
 from ..multi_worker.harness import run_job
 
@@ -24,10 +25,12 @@ def run(directory, workers=2, terminated=(), **arguments):
     return run_job("resume.py", directory, workers=workers, arguments=arguments, statuses=statuses)
 
 
+def checkpoints_in(folder):
+    return [Checkpoint.from_bytes(file.read_bytes()) for file in sorted(folder.iterdir())]
+
+
 def positions(folder):
-    directory = BackupDirectory(folder, keep=1)
-    backups = (directory.load(file.name) for file in sorted(folder.iterdir()))
-    return [(backup.epoch, backup.step) for backup in backups]
+    return [(backup.epoch, backup.step) for backup in checkpoints_in(folder)]
 
 
 @pytest.fixture(scope="module")
@@ -123,8 +126,7 @@ def test_a_job_saves_although_its_loaders_are_signaled_too(tmp_path, loader):
 def timed_checkpoints(tmp_path_factory):
     backup = {"save_seconds": 1e-6, "keep": 100, "delete_checkpoint": False}
     job = run(tmp_path_factory.mktemp("timer") / "job", cases=["accumulation"], backup=backup)
-    folder = job.directory / "accumulation"
-    return [BackupDirectory(folder, keep=1).load(file.name) for file in sorted(folder.iterdir())]
+    return checkpoints_in(job.directory / "accumulation")
 
 
 def test_a_timer_saves_within_an_epoch(timed_checkpoints):

@@ -27,7 +27,6 @@ from tf_syncdist.checkpoints.checkpoint import Checkpoint
 from tf_syncdist.checkpoints.storage import locations
 from tf_syncdist.checkpoints.storage.patience import Patience, StorageLimits
 from tf_syncdist.checkpoints.storage.redaction import without_password
-from tf_syncdist.errors import BackupError
 
 # How mounts report that they cannot rename files.
 _NO_RENAME = (errno.ENOSYS, errno.EOPNOTSUPP, errno.EPERM, errno.EXDEV, errno.EINVAL)
@@ -86,10 +85,6 @@ class BackupDirectory:
         """Returns the names of all files; raises an `OSError` unless they are known for sure."""
         return self._call(self._storage.names)
 
-    @property
-    def newest(self) -> BackupName | None:
-        return max(backup_names.checkpoints_in(self.files()), default=None)
-
     def size(self, name: BackupName | str) -> int:
         return self._call(lambda: self._storage.size(str(name)))
 
@@ -110,13 +105,6 @@ class BackupDirectory:
             return data
 
         return self._call(read_whole, size)
-
-    def load(self, name: BackupName | str) -> Checkpoint:
-        """Reads a checkpoint; raises a `BackupError` if that is impossible."""
-        try:
-            return Checkpoint.from_bytes(self.read(name))
-        except (OSError, ValueError) as error:
-            raise BackupError(f"The backup {self.place(name)} cannot be read ({error}).") from error
 
     # Writing.
 

@@ -20,7 +20,7 @@ import tensorflow as tf
 
 import tf_syncdist
 from tf_syncdist.checkpoints.background_writer import BackgroundWriter
-from tf_syncdist.checkpoints.backup_directory import BackupDirectory
+from tf_syncdist.checkpoints.checkpoint import Checkpoint
 
 EPOCHS, STEPS, BATCH = 3, 5, 6
 ARGUMENTS = task.ARGUMENTS
@@ -244,7 +244,7 @@ def copy_backup(case, position, folder):
     """Copies the first backup that is at a position or after it."""
     source = Path(ARGUMENTS["source"]) / case
     for file in sorted(source.iterdir()):
-        backup = BackupDirectory(source, keep=1).load(file.name)
+        backup = Checkpoint.from_bytes(file.read_bytes())
         if [backup.epoch, backup.step] >= position:
             folder.mkdir()
             shutil.copy(file, folder)
