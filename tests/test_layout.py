@@ -54,8 +54,7 @@ ENTRIES = {
     "checkpoints": """
         backup_matching backup_schedule callback_state checkpoint checkpointer
         fingerprints/call_fingerprint fingerprints/pipeline_graphs fit_results/call_identity
-        fit_results/displaced_files fit_results/late_callbacks fit_results/log_replay
-        fit_results/private_copies
+        fit_results/late_callbacks fit_results/log_replay fit_results/private_copies
         fit_results/training_result input_settings model_saving/writers result_keeper
         storage/locations trainee
     """,

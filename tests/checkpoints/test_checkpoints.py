@@ -1,6 +1,7 @@
 """The parts of a checkpoint, and what one worker does with backups that do not fit."""
 
 import errno
+import io
 import json
 import os
 import re
@@ -13,7 +14,9 @@ import tensorflow as tf
 import tf_syncdist
 from tf_syncdist.callbacks import BackupAndRestore
 from tf_syncdist.checkpoints import state_tree
+from tf_syncdist.checkpoints.backup_matching import BackupOwner
 from tf_syncdist.checkpoints.backup_schedule import BackupOptions, BackupSchedule
+from tf_syncdist.checkpoints.checkpoint import Checkpoint
 from tf_syncdist.errors import BackupError
 
 X = np.random.RandomState(0).randn(20, 3).astype("float32")
@@ -26,6 +29,41 @@ def test_a_tree_comes_back_with_its_types():
     assert found == plain
     assert arrays[0].dtype == half.dtype and arrays[0].tolist() == half.tolist()
     assert type(arrays[1]) is np.float32
+
+
+def test_a_result_of_format_3_becomes_one_that_the_current_format_can_hold():
+    callbacks = {"states": {}, "attributes": {("Counter", 0): {"seen": 2}}, "saves": {}}
+    result = {"callbacks": callbacks, "other_variables": [], "earlier_files": {"best": b"model"}}
+    fields = {"epoch": 2, "callbacks": {}, "owner": ((0,) * 6, 0, True), "result": result}
+    read = Checkpoint.from_bytes(state_tree.to_bytes(fields | {"format": "tf_syncdist backup 3"}))
+    assert read.result["callbacks"]["script"]["attributes"] == {
+        ("Counter", 0): ("edit", ({"seen": ("fill", 2)}, []))
+    }
+    assert read.result["callbacks"]["saves"]["best"][-1] == b"model" and read.result["spares_files"]
+    # The first files of that format lack these.
+    assert not any(read.result[name] for name in ("calls", "earlier_backups", "python_states"))
+    copy = io.BytesIO()
+    read.write(copy)
+    assert Checkpoint.from_bytes(copy.getvalue()) == read
+    # Earlier releases have copied such a checkpoint without converting its result.
+    copied = state_tree.to_bytes(fields | {"format": "tf_syncdist backup 6"})
+    assert Checkpoint.from_bytes(copied) == read
+
+
+def stored_owner(version, fingerprint):
+    owner = ((0,) * 6, 0, False, fingerprint, 3)
+    fields = {"format": f"tf_syncdist backup {version}", "epoch": 1, "owner": owner}
+    return BackupOwner.parse(Checkpoint.from_bytes(state_tree.to_bytes(fields)).owner)
+
+
+def test_an_owner_of_format_5_may_lack_its_fingerprint():
+    owner = stored_owner(5, None)
+    assert not owner.fingerprint.is_known and owner.epochs == 3
+
+
+def test_a_fingerprint_of_format_4_may_lack_the_loaded_weights():
+    found = stored_owner(4, ({}, {}, {}, [], 0, [7], True, False, False, [])).fingerprint
+    assert (found.loaded, found.earlier_calls, found.follows_result) == ((), [7], True)
 
 
 def test_a_shrinking_job_keeps_its_recent_checkpoint():

@@ -15,6 +15,7 @@ from tf_syncdist.checkpoints.run_fingerprint import (
     DATA,
     EARLIER_CALL,
     EPOCHS,
+    UNKNOWN_FINGERPRINT,
     VALIDATION_DATA,
     RunFingerprint,
 )
@@ -60,7 +61,7 @@ class BackupOwner(NamedTuple):
         identity: Locates it.
         number: How many calls with this directory the script had closed before.
         is_closed: Whether it has completed, and its result only awaits the end of the script.
-        fingerprint: Its inputs; `None` in format 3, and up to 5 if the job keeps no results.
+        fingerprint: Its inputs.
         epochs: The epochs that it asks for, or that its result covers.
         has_result: Whether it has completed, even if a later call may continue the training.
         keeps_result: Whether a later run can restore its result.
@@ -69,7 +70,7 @@ class BackupOwner(NamedTuple):
     identity: CallIdentity
     number: int = 0
     is_closed: bool = False
-    fingerprint: RunFingerprint | None = None
+    fingerprint: RunFingerprint = UNKNOWN_FINGERPRINT
     epochs: int = 0
     has_result: bool = False
     keeps_result: bool = True
@@ -77,13 +78,11 @@ class BackupOwner(NamedTuple):
     @classmethod
     def parse(cls, stored: Sequence) -> BackupOwner:
         owner = cls(CallIdentity(*stored[0]), *stored[1:])
-        if owner.fingerprint is None:
-            return owner
         return owner._replace(fingerprint=RunFingerprint.parse(owner.fingerprint))
 
     def has_variables_of(self, other: BackupOwner) -> bool:
         """Returns whether the layers and the optimizers are known to be equal, apart from names."""
-        own, theirs = (one.fingerprint and one.fingerprint.experiment for one in (self, other))
+        own, theirs = self.fingerprint.experiment, other.fingerprint.experiment
         return bool(own and theirs and {LAYERS, OPTIMIZER}.isdisjoint(own.changes(theirs)))
 
 
@@ -129,9 +128,7 @@ class BackupMatch(NamedTuple):
 
 def trainings_of_run(call: BackupOwner, stored: Mapping[int, BackupOwner]) -> set[int]:
     """Returns the trainings that earlier starts of the call's run have written or built on."""
-    if call.fingerprint is None:
-        return set()
-    prints = {t: owner.fingerprint for t, owner in stored.items() if owner.fingerprint}
+    prints = {t: owner.fingerprint for t, owner in stored.items()}
     written = {t for t, one in prints.items() if call.fingerprint.run.restarts(one.run)}
     # The run may have restored a result from a run with another ID, or with none.
     restored = {token for training in written for token in prints[training].earlier_calls}
@@ -151,7 +148,7 @@ def match(
     Args:
         call: The call that is starting.
         stored: The owner of each training that no earlier call of this run has closed, newest
-            first; `None` if it has format 1 or 2, or cannot be read.
+            first; `None` if it is unknown, or cannot be read.
         context: What else the job knows.
     """
     unknown = [training for training, owner in stored.items() if owner is None]
@@ -184,9 +181,9 @@ def match(
         edits = _edits(known[own[0]], call) if found else []
         return BackupMatch(own, changes=found, edits=edits, is_of_run=own[0] in context.of_run)
     for training in earlier:
-        if conflicts := _conflicts(known[training], call):
+        if conflicts := call.fingerprint.conflicts(known[training].fingerprint):
             # In each start, a search draws other trials, which must not stop it.
-            if _changed_sources(known[training], call) or not _is_in_loop(call):
+            if _changed_sources(known[training], call) or not call.fingerprint.is_in_loop:
                 return BackupMatch(conflicting=[training], changes=conflicts)
     if unknown:
         return BackupMatch(unknown)
@@ -203,14 +200,13 @@ def _with_known_data(stored: BackupOwner, call: BackupOwner) -> BackupOwner:
 
 def _has_same_outline(stored: BackupOwner, call: BackupOwner) -> bool:
     theirs, own = stored.fingerprint, call.fingerprint
-    if theirs and own and theirs.data_outline and own.data_outline:
+    if theirs.data_outline and own.data_outline:
         return theirs.data_outline == own.data_outline
     return stored.identity.data == call.identity.data
 
 
 def _has_same_settings(stored: BackupOwner, call: BackupOwner, changes: Sequence[str]) -> bool:
     """Returns whether the examples and hyperparameters seem unchanged, even if files have moved."""
-    assert call.fingerprint is not None
     moved = {DATA, VALIDATION_DATA, *call.fingerprint.locations, *_changed_sources(stored, call)}
     return moved.issuperset(changes) and _has_same_outline(stored, call)
 
@@ -222,7 +218,7 @@ def _restarted(
     context: MatchContext,
 ) -> list[int]:
     """Returns the newest training of this call from an earlier start of the same run."""
-    if call.fingerprint is None or context.follows_outdated:
+    if context.follows_outdated:
         return []
     usable = {}
     for training, owner in known.items():
@@ -233,7 +229,7 @@ def _restarted(
         is_other_command = (
             COMMAND_LINE in changes[training] and not call.fingerprint.run.is_explicit
         )
-        is_one_of_many = _is_in_loop(call) or is_other_command
+        is_one_of_many = call.fingerprint.is_in_loop or is_other_command
         if not is_one_of_many or _has_same_settings(owner, call, changes[training]):
             usable[training] = owner
     here = [t for t, owner in usable.items() if _is_same_place(owner, call)]
@@ -246,11 +242,7 @@ def _is_moved_call(stored: BackupOwner, call: BackupOwner) -> bool:
     """Returns whether a training belongs to a call although another statement has written it."""
     if not _has_same_turn(stored, call):
         return False
-    if (
-        not (stored.is_closed or stored.number)
-        and stored.fingerprint
-        and stored.fingerprint.follows_result
-    ):
+    if not (stored.is_closed or stored.number) and stored.fingerprint.follows_result:
         # A later call may have continued this call's training, with `delete_checkpoint=False`.
         return True
     # Without an edit, the script has skipped the other statement.
@@ -269,12 +261,12 @@ def _invalidating_changes(
         return []
     theirs, own = stored.fingerprint, call.fingerprint
     found = []
-    if theirs is not None and own is not None:
+    if theirs.is_known:
         found = own.changed_sources(theirs)
         # With `delete_checkpoint=False`, a later call may have continued this call's training.
         if stored.is_closed or own.token not in theirs.earlier_calls:
             found += own.changed_inputs(theirs) + ([] if is_opened else own.changed_start(theirs))
-    if theirs is not None and stored.has_result and not call.keeps_result:
+    if theirs.is_known and stored.has_result and not call.keeps_result:
         found = ["the strategy or the kind of process"]
     return found or ([EARLIER_CALL] if context.follows_outdated and not is_opened else [])
 
@@ -321,27 +313,15 @@ def _is_usable(stored: BackupOwner, call: BackupOwner, changes: Sequence[str]) -
     if not changes and (stored.has_result or stored.identity.model == call.identity.model):
         return True
     # If an earlier call has trained again with other inputs, this backup would undo its result.
-    is_stale = EARLIER_CALL in changes and bool(
-        call.fingerprint and call.fingerprint.follows_result
-    )
-    return not (is_stale or _conflicts(stored, call))
-
-
-def _conflicts(stored: BackupOwner, call: BackupOwner) -> list[str]:
-    if stored.fingerprint is None or call.fingerprint is None:
-        return []
-    return call.fingerprint.conflicts(stored.fingerprint)
+    is_stale = EARLIER_CALL in changes and call.fingerprint.follows_result
+    return not (is_stale or call.fingerprint.conflicts(stored.fingerprint))
 
 
 def _edits(stored: BackupOwner, call: BackupOwner) -> list[str]:
     theirs, own = stored.fingerprint, call.fingerprint
-    if theirs and own and theirs.experiment and own.experiment:
+    if theirs.experiment and own.experiment:
         return own.experiment.changes(theirs.experiment) + own.changed_start(theirs)
-    return _conflicts(stored, call)
-
-
-def _is_in_loop(call: BackupOwner) -> bool:
-    return call.fingerprint is not None and call.fingerprint.is_in_loop
+    return own.conflicts(theirs)
 
 
 def _closest(call: BackupOwner, known: Mapping[int, BackupOwner]) -> list[int]:
@@ -372,13 +352,11 @@ def _without_own(
 
 
 def _changed_sources(stored: BackupOwner, call: BackupOwner) -> list[str]:
-    if stored.fingerprint is None or call.fingerprint is None:
-        return []
     return call.fingerprint.changed_sources(stored.fingerprint)
 
 
 def _changed_identity(stored: BackupOwner, call: BackupOwner) -> list[str]:
-    if stored.fingerprint and call.fingerprint and not _would_be_skipped(stored, call):
+    if stored.fingerprint.is_known and not _would_be_skipped(stored, call):
         # The fingerprints are equal, so the script has only retried or continued the training.
         return []
     parts = zip(_IDENTITY_PHRASES, stored.identity, call.identity, strict=True)

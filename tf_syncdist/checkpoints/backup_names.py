@@ -2,7 +2,7 @@
 
 | name | meaning |
 |---|---|
-| `backup-NUMBER-TRAINING.npz` | a checkpoint; earlier releases wrote `backup-NUMBER.npz` |
+| `backup-NUMBER-TRAINING.npz` | a checkpoint; `backup-NUMBER.npz` if the training is 0 |
 | `CHECKPOINT.WORKER-RANDOM.unfinished` | is being written, and will be renamed |
 | `CHECKPOINT.incomplete` | marks a checkpoint that is being written under its final name |
 | `CHECKPOINT.damaged` | marks a checkpoint that could not be read, and is kept for inspection |
@@ -28,8 +28,8 @@ class BackupName(NamedTuple):
 
     Attributes:
         number: Increases throughout a training, across restarts.
-        training: Drawn when a training starts from scratch, and kept when it resumes. It is 0 for
-            a training that an earlier release has started, whose files keep their old names.
+        training: Drawn when a training starts from scratch, and kept when it resumes. It is 0 if
+            the name of the file has none.
     """
 
     number: int

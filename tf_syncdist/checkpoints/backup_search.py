@@ -7,7 +7,7 @@ checkpoint or the same error. The job starts from scratch only if every director
 import collections
 import contextlib
 import os
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol
 
 from tf_syncdist.checkpoints import (
@@ -34,7 +34,7 @@ from tf_syncdist.checkpoints.backup_names import (
 from tf_syncdist.checkpoints.backup_roster import Roster
 from tf_syncdist.checkpoints.checkpoint import Checkpoint
 from tf_syncdist.checkpoints.directory_history import DirectoryHistory
-from tf_syncdist.checkpoints.run_fingerprint import RULES, RunFingerprint
+from tf_syncdist.checkpoints.run_fingerprint import RunFingerprint
 from tf_syncdist.cluster import result_list
 from tf_syncdist.errors import BackupError
 
@@ -45,6 +45,7 @@ _MAX_ERROR_CHARACTERS = 1000
 _VALID, _DAMAGED, _INCOMPLETE, _INACCESSIBLE = "valid", "damaged", "incomplete", "inaccessible"
 # A verdict, a text, and for a valid file its bytes and its checkpoint.
 _Read = tuple[str, str, bytes | None, Checkpoint | None]
+Rehash = Callable[[Mapping[int, RunFingerprint]], dict[int, RunFingerprint]]
 
 
 class Team(Protocol):
@@ -93,7 +94,7 @@ class BackupSearch:
         call: The `fit` call that is starting. The first worker's counts.
         history: What this process knows of the directory.
         follows_outdated: See `MatchContext`.
-        by_older_rules: Computes the fingerprint by an earlier version of the hashing rules.
+        rehash: See `CallInputs.rehash`.
 
     Attributes:
         call: The call as the first worker describes it.
@@ -115,14 +116,14 @@ class BackupSearch:
         warn: Callable[[str], None],
         call: BackupOwner,
         history: DirectoryHistory,
-        follows_outdated: bool = False,
-        by_older_rules: Callable[[int], RunFingerprint] | None = None,
+        follows_outdated: bool,
+        rehash: Rehash,
     ) -> None:
         self.call, self.match = call, BackupMatch()
         self.set_aside: set[int] = set()
         self.of_other_calls: dict[int, tuple[BackupName, BackupOwner]] = {}
         self._history, self._follows_outdated = history, follows_outdated
-        self._accepts, self._by_older_rules = accepts_outdated(), by_older_rules
+        self._accepts, self._rehash = accepts_outdated(), rehash
         # The files that were read for their owners: the last valid one, and all others.
         self._reads: dict[BackupName, _Read] = {}
         self.can_write = True
@@ -177,9 +178,8 @@ class BackupSearch:
         self._check_not_adopted(call)
         follows_outdated = any(report["follows_outdated"] for report in reports.values())
         context = MatchContext(opened, aside | outdated, follows_outdated, accepts, of_run)
-        stored = self._migrated(
-            {training: known.get(training) for training in newest}, min(reports)
-        )
+        comparable = self._comparable({t: known[t] for t in newest if t in known}, min(reports))
+        stored = {training: comparable.get(training) for training in newest}
         found = self.match = backup_matching.match(call, stored, context)
         if found.conflicting:
             place = self._directory.place(newest[found.conflicting[0]])
@@ -197,28 +197,18 @@ class BackupSearch:
         self._mark(aside, known)
         return found.own
 
-    def _migrated(
-        self, stored: dict[int, BackupOwner | None], first_worker: int
-    ) -> dict[int, BackupOwner | None]:
-        """Makes the fingerprints that older rules have computed comparable with the call's."""
-        older = {
-            t: (o, o.fingerprint)
-            for t, o in stored.items()
-            if o and o.fingerprint and o.fingerprint.rules < RULES
-        }
-        new = self.call.fingerprint
-        if not older or new is None or new.rules < RULES:
-            return stored
-        compute = self._by_older_rules if self._worker == first_worker else None
-        versions = {theirs.rules for _, theirs in older.values()}
-        received = self._team.broadcast({v: compute(v) for v in versions} if compute else None)
+    def _comparable(self, owners: dict[int, BackupOwner], first: int) -> dict[int, BackupOwner]:
+        """Converts the fingerprints to the call's hashing rules, with worker `first`'s objects."""
+        prints = {t: one.fingerprint for t, one in owners.items() if one.fingerprint.is_known}
+        other = {t: one for t, one in prints.items() if one.rules < self.call.fingerprint.rules}
+        if not other:
+            return owners
+        received = self._team.broadcast(self._rehash(other) if self._worker == first else None)
         if received is None:
-            raise _lost_error(first_worker)
-        old = {version: RunFingerprint.parse(fields) for version, fields in received.items()}
-        return stored | {
-            t: owner._replace(fingerprint=theirs.migrated(old[theirs.rules], new))
-            for t, (owner, theirs) in older.items()
-        }
+            raise _lost_error(first)
+        for training, fields in received.items():
+            owners[training] = owners[training]._replace(fingerprint=RunFingerprint.parse(fields))
+        return owners
 
     def _mark(self, aside: Collection[int], known: dict[int, BackupOwner]) -> None:
         """Marks this host's copies of the trainings in `set_aside`, and records their sizes."""
@@ -236,7 +226,7 @@ class BackupSearch:
                 history.set_aside[names[-1]] = size
                 if training in marked:
                     continue
-                if training in aside or owner is None or owner.fingerprint is None:
+                if training in aside or owner is None or not owner.fingerprint.is_known:
                     self._directory.set_aside(names[-1])
                 else:
                     self._directory.mark_outdated(names[-1], state_tree.to_bytes(owner))
@@ -302,7 +292,7 @@ class BackupSearch:
         aside = {name.training for name in backup_names.marked(self.files, ASIDE)}
         # A worker that the launcher has restarted may have set these aside as it exited.
         pending = aside and aside & result_list.trainings()
-        may_restart = self.call.fingerprint is not None and self.call.fingerprint.run.may_be_restart
+        may_restart = self.call.fingerprint.run.may_be_restart
         left_out = closed if self._accepts or may_restart else closed | (aside - pending)
         candidates = (names for training, names in by_training.items() if training not in left_out)
         return {
@@ -335,7 +325,7 @@ class BackupSearch:
                 if checkpoint.owner is None:
                     return None
                 owner = BackupOwner.parse(checkpoint.owner)
-                keeps_result = owner.fingerprint is not None and owner.keeps_result
+                keeps_result = owner.fingerprint.is_known and owner.keeps_result
                 if checkpoint.result is not None or (
                     keeps_result and checkpoint.epoch >= owner.epochs
                 ):

@@ -1,23 +1,14 @@
-"""The contents of a checkpoint, and its file formats.
-
-A file is an .npz archive with a JSON index. Format 6 is written, and all are read. Format 5 has no
-packed lists, and does not describe the experiment. Format 4 lacks the attributes of callbacks and
-the variables outside of the model. Format 3 records only the model's settings and a sample of the
-data. Formats 1 and 2 do not record their `fit` call, so the first call that names their directory
-resumes them.
-"""
+"""The contents of a checkpoint. Its file is an .npz archive with a JSON index."""
 
 import dataclasses
 import io
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import IO, Any
 
 import numpy as np
 
-from tf_syncdist.checkpoints import state_tree
+from tf_syncdist.checkpoints import migration, state_tree
 from tf_syncdist.propagation.variable_names import unnumbered
-
-_FORMAT_1, *_LATER_FORMATS = (f"tf_syncdist backup {number}" for number in range(1, 7))
 
 
 @dataclasses.dataclass
@@ -28,26 +19,25 @@ class Checkpoint:
         epoch: The epoch in which training continues.
         step: How many steps of that epoch are complete.
         variables: The path and the value of each variable, as one process would hold it.
-        first_epoch: The epoch in which training originally started; `None` in format 1.
+        first_epoch: The epoch in which training originally started; `None` if it is unknown.
         settings: The batch size and other numbers on which the meaning of `step` depends.
         order: The state that determines the order of the input; see `InputOrder`.
         python_states: The states of the global random generators between passes over the input.
         optimizers: For a model's further optimizers, the indices of the variables they train.
         rates: The learning rates.
-        script: The fields of the `ScriptState`. Before format 5, only `callbacks`.
+        script: The fields of the `ScriptState`. See also `has_script_state`.
         logs: The logs of the last step.
         metrics: By key, each metric variable combined over all workers, and whether it is a sum.
         num_workers: The size of the job.
         local: By worker and key, the values that differ between workers; see `worker_state.py`.
-        owner: The `BackupOwner` that wrote it. This and the next three are new in format 3.
+        owner: The `BackupOwner` that wrote it; `None` if it is unknown.
         script_steps: How many steps a single worker has taken in the whole script.
         earlier: The directory and name of each result of the script's earlier `fit` calls.
         result: The `FitResult`, if training has completed. Callbacks may have changed the variables
             after the last epoch, but a call with more epochs continues from `variables`.
-        saves: The last save of each `ModelCheckpoint`. This and the fingerprint in `owner` are new
-            in format 4.
-        is_after_steps: Whether it was taken after the epoch's last batch hook. New in format 5.
-        epoch_logs: The logs of the completed epochs, for `CSVLogger`. New in format 6, as is:
+        saves: The last save of each `ModelCheckpoint`.
+        is_after_steps: Whether it was taken after the epoch's last batch hook.
+        epoch_logs: The logs of the completed epochs, for `CSVLogger`.
         is_in_step: Whether `on_train_batch_begin` had been called for the next step.
     """
 
@@ -76,7 +66,7 @@ class Checkpoint:
 
     @property
     def has_script_state(self) -> bool:
-        """Whether its format has the attributes of callbacks and the outside variables."""
+        """Whether the attributes of callbacks and the outside variables are known."""
         return "attributes" in self.script
 
     def with_result(self, result: dict[str, Any]) -> Checkpoint:
@@ -86,10 +76,6 @@ class Checkpoint:
             for (path, final), (_, own) in zip(result["variables"], self.variables, strict=True)
         ]
         return dataclasses.replace(self, result=result | {"variables": variables})
-
-    def first_epoch_or(self, default: int) -> int:
-        """Returns `first_epoch`, or `default` if the file's format does not record it."""
-        return default if self.first_epoch is None else self.first_epoch
 
     def is_past(self, epochs: int) -> bool:
         """Returns whether training has gone on beyond a number of epochs."""
@@ -101,33 +87,19 @@ class Checkpoint:
         return sum(value.nbytes for _, value in self.variables)
 
     def write(self, file: IO[bytes]) -> None:
-        state_tree.write(file, {"format": _LATER_FORMATS[-1], **vars(self)})
+        state_tree.write(file, {"format": migration.CURRENT_FORMAT, **vars(self)})
 
     @classmethod
     def from_bytes(cls, data: bytes) -> Checkpoint:
-        """Parses a file in the current or an older format; raises a `ValueError` if it cannot."""
+        """Parses a file of any format; raises a `ValueError` if it cannot."""
         try:
             with np.load(io.BytesIO(data), allow_pickle=False) as archive:
-                return cls._read(archive)
+                return cls(**migration.read_fields(archive))
         except MemoryError:
             raise
         except Exception as error:
             # Damage can lead to almost any exception in zipfile, NumPy or json.
             raise ValueError(f"{type(error).__name__}: {error}") from error
-
-    @classmethod
-    def _read(cls, archive: Mapping[str, np.ndarray]) -> Checkpoint:
-        document = state_tree.document_of(archive)
-        if document.get("format") == _FORMAT_1:
-            return _from_format_1(document, archive)
-        fields = state_tree.read(archive) if "dict" in document else {}
-        if fields.pop("format", None) not in _LATER_FORMATS:
-            raise ValueError("it has an unknown format")
-        # These checksums served only for a warning, which the owner's fingerprint has replaced.
-        fields.pop("data_sums", None)
-        if "callbacks" in fields:
-            fields["script"] = {"callbacks": fields.pop("callbacks")}
-        return cls(**fields)
 
     def difference_from(self, variables: Sequence[Any], ignores_names: bool = False) -> str:
         """Describes the first Keras variable that does not match the stored one; or returns ""."""
@@ -145,12 +117,3 @@ def _is_same_path(first: str, second: str) -> bool:
     """Compares variable paths, ignoring the prefix that depends on where an optimizer was built."""
     shorter, longer = sorted((unnumbered(first), unnumbered(second)), key=len)
     return longer == shorter or longer.endswith(f"/{shorter}")
-
-
-def _from_format_1(document: Mapping[str, Any], archive: Mapping[str, np.ndarray]) -> Checkpoint:
-    """Parses a checkpoint in format 1: only the epoch and model and optimizer variables."""
-    variables = [
-        (path, archive[f"variable_{index}"].view(dtype).reshape(shape))
-        for index, (path, dtype, shape) in enumerate(document["variables"])
-    ]
-    return Checkpoint(int(document["epoch"]), variables=variables)

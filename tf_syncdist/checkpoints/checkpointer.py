@@ -103,7 +103,7 @@ class Checkpointer:
         return loaded.result if loaded is not None and loaded.epoch == epochs else None
 
     @property
-    def has_older_format(self) -> bool:
+    def lacks_script_state(self) -> bool:
         """Whether the loaded checkpoint lacks the attributes of callbacks."""
         loaded = self._resumer.checkpoint
         return loaded is not None and not loaded.has_script_state
@@ -123,8 +123,8 @@ class Checkpointer:
         """
         self._resumer.restore_variables(epochs, data)
         restored = self._resumer.checkpoint
-        if restored is not None:
-            data = dataclasses.replace(data, first_epoch=restored.first_epoch_or(data.first_epoch))
+        if restored is not None and restored.first_epoch is not None:
+            data = dataclasses.replace(data, first_epoch=restored.first_epoch)
         self._snapshots.describe_input(data)
         return restored
 

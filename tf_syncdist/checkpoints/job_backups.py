@@ -22,14 +22,9 @@ from tf_syncdist.checkpoints.backup_matching import (
 )
 from tf_syncdist.checkpoints.backup_names import BackupName
 from tf_syncdist.checkpoints.backup_roster import Roster, RosterEntry, SavePlan
-from tf_syncdist.checkpoints.backup_search import (
-    BackupSearch,
-    FoundBackup,
-    Team,
-)
+from tf_syncdist.checkpoints.backup_search import BackupSearch, FoundBackup, Rehash, Team
 from tf_syncdist.checkpoints.checkpoint import Checkpoint
 from tf_syncdist.checkpoints.directory_history import DirectoryHistory
-from tf_syncdist.checkpoints.run_fingerprint import RunFingerprint
 from tf_syncdist.checkpoints.storage import locations
 from tf_syncdist.errors import BackupError
 
@@ -113,7 +108,7 @@ class JobBackups:
         team: Team,
         follows_outdated: bool = False,
         is_catching_up: bool = False,
-        by_older_rules: Callable[[int], RunFingerprint] | None = None,
+        rehash: Rehash = dict,
     ) -> FoundBackup | None:
         """Returns the checkpoint to resume from, if there is one. All of `team` must call it.
 
@@ -121,7 +116,7 @@ class JobBackups:
             team: The workers.
             follows_outdated: See `MatchContext`.
             is_catching_up: See `RosterEntry`.
-            by_older_rules: See `BackupSearch`.
+            rehash: See `BackupSearch`.
 
         Raises:
             BackupError: On all workers; see `BackupSearch.run`.
@@ -140,7 +135,7 @@ class JobBackups:
             self.owner,
             self._history,
             follows_outdated,
-            by_older_rules,
+            rehash,
         )
         try:
             found = search.run()

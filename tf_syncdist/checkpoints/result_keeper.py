@@ -1,5 +1,6 @@
 """Connects one `fit` call to what the process knows of its script; see `script_backups.py`."""
 
+from collections.abc import Mapping
 from typing import Any, NamedTuple, Protocol
 
 from tf_syncdist.checkpoints import resume_messages
@@ -26,7 +27,7 @@ class FingerprintSource(Protocol):
 
     def fingerprint(self) -> RunFingerprint: ...
 
-    def fingerprint_by_older_rules(self, version: int) -> RunFingerprint: ...
+    def rehash(self, stored: Mapping[int, RunFingerprint]) -> dict[int, RunFingerprint]: ...
 
     def random_inputs(self) -> list[str]: ...
 
@@ -67,8 +68,7 @@ class ResultKeeper:
     def search(self, team: Team, is_catching_up: bool) -> FoundBackup | None:
         """Returns the checkpoint to resume from; see `JobBackups.start`."""
         follows_outdated = self._keeps_result and script_backups.has_outdated
-        by_older_rules = self._inputs.fingerprint_by_older_rules
-        return self._backups.start(team, follows_outdated, is_catching_up, by_older_rules)
+        return self._backups.start(team, follows_outdated, is_catching_up, self._inputs.rehash)
 
     def after_search(self, restored: Checkpoint | None) -> None:
         if self._keeps_result and self._backups.match.outdated:
@@ -82,7 +82,7 @@ class ResultKeeper:
     def _warn_of_restart_hazards(self) -> None:
         """Says before training, rather than after a requeue, that a restart may not resume."""
         call, hazards = self._backups.owner.fingerprint, script_backups.restart_hazards
-        if not self._keeps_result or call is None or script_backups.has_named_hazards:
+        if not self._keeps_result or script_backups.has_named_hazards:
             return
         if call.is_in_loop or not call.run.is_explicit:
             hazards.update(dict.fromkeys(self._inputs.random_inputs(), True))
@@ -96,20 +96,18 @@ class ResultKeeper:
 
     def share(self, team: CheckpointTeam) -> None:
         """Completes what a restarted worker knows of the script's calls, including this one."""
-        fingerprint = self._backups.owner.fingerprint
-        own_tokens = [fingerprint.token] if fingerprint and self._keeps_result else []
+        own_tokens = [self._backups.owner.fingerprint.token] if self._keeps_result else []
         for results, tokens in team.all_gather((script_backups.kept, own_tokens)).values():
             self._inherit(results)
             script_backups.calls.update(tokens)
 
     def record_completion(self, is_trained: bool) -> None:
         """Makes the fingerprints of later calls depend on this call."""
-        fingerprint = self._backups.owner.fingerprint
         script_backups.has_results |= self._keeps_result
         script_backups.has_trained |= is_trained or not self._keeps_result
         # A restored result brings the token with which it was trained.
-        if is_trained and self._keeps_result and fingerprint is not None:
-            script_backups.calls.add(fingerprint.token)
+        if is_trained and self._keeps_result:
+            script_backups.calls.add(self._backups.owner.fingerprint.token)
         self._inputs.record_changed_values()
 
     def keep_result(self, name: BackupName, nbytes: int, earlier: list[tuple[str, Any]]) -> None:

@@ -40,7 +40,7 @@ def resized_input(restored: Checkpoint, change: str) -> str:
 def unchecked(restored: Checkpoint, call: BackupOwner) -> str:
     """Says which changes the job would not have noticed."""
     stored = None if restored.owner is None else BackupOwner.parse(restored.owner)
-    if stored and stored.fingerprint and call.fingerprint:
+    if stored and stored.fingerprint.is_known:
         always = "the contents of input files, installed packages or environment variables"
         changes = ", ".join([*call.fingerprint.unchecked, always])
     else:
@@ -53,9 +53,8 @@ def unchecked(restored: Checkpoint, call: BackupOwner) -> str:
 
 def unknown_call(directory: str) -> str:
     return (
-        "this backup is from version 0.1.0 and does not record its `fit` call. If a later call of "
-        "the script wrote it, the result will be wrong: in that case, stop the job and delete "
-        f"{directory} to train afresh"
+        "this backup does not record its `fit` call. If a later call of the script wrote it, the "
+        f"result will be wrong: in that case, stop the job and delete {directory} to train afresh"
     )
 
 
@@ -69,7 +68,7 @@ def other_experiment(found: BackupMatch, place: str) -> str:
 
 def despite_changes(found: BackupMatch, call: BackupOwner, is_complete: bool) -> str:
     """Says which of the changes take effect."""
-    run = call.fingerprint.run.name if call.fingerprint and found.is_of_run else ""
+    run = call.fingerprint.run.name if found.is_of_run else ""
     why = f" because it has the same run ID, {run!r}" if run else ""
     text = f"using the backup of an earlier run{why} ({_listed(found.changes)})."
     replaced = [name for name in found.edits if is_complete or name in _REPLACED_BY_BACKUP]

@@ -13,9 +13,6 @@ from tf_syncdist.hashing import stable_hash
 RULES = 4
 """The version of the hashing rules. `fingerprints/older_rules.py` has the earlier ones."""
 
-OF_BYTECODE = 0
-"""Replaces a hash by the earlier rules that includes the bytecode of an older Python."""
-
 COMMAND_LINE = "the command-line arguments"
 DATA = "the training data"
 VALIDATION_DATA = "the validation data"
@@ -24,9 +21,6 @@ INITIAL_WEIGHTS = "the initial weights"
 SEED_OF = "the seed of"
 DATASET_SEED = f"{SEED_OF} dataset"
 EARLIER_CALL = "an earlier `fit` call"
-
-# An input up to version 2.
-_MODEL_AS_DATA = "the argument `self`"
 
 # Initializers may round differently on another machine. Relative to a variable's norm.
 _WEIGHT_TOLERANCE = 1e-4
@@ -49,12 +43,12 @@ class RunFingerprint(NamedTuple):
         follows_training: Whether this process has trained before, which need not be reproducible.
         is_in_loop: Whether the script makes this call in a loop, as for folds or trials.
         unchecked: What affects this call in particular, but could not be hashed.
-        rules: The version of the hashing rules. Version 1 lacks this and the following fields.
+        rules: The version of the hashing rules. It is 0 if nothing is known.
         run: The run and its start.
         data_outline: A hash of the training input that tells folds and trials apart, but survives
             moved files, other rounding and Keras' shuffling of a directory; 0 if it is unknown.
         locations: The keys of `values` that hold paths, dates or IDs rather than hyperparameters.
-        experiment: What determines the steps; `None` before checkpoint format 6.
+        experiment: What determines the steps; `None` if it is unknown.
     """
 
     sources: Mapping[str, int]
@@ -80,32 +74,9 @@ class RunFingerprint(NamedTuple):
         experiment = found.experiment and Experiment.parse(found.experiment)
         return found._replace(run=RunId(*found.run), experiment=experiment)
 
-    def migrated(self, old: RunFingerprint, new: RunFingerprint) -> RunFingerprint:
-        """Converts this stored fingerprint to the current rules, as far as it matches a call.
-
-        Args:
-            old: The call's fingerprint by the rules of this one.
-            new: Its fingerprint by the current rules.
-        """
-        # Unchanged sources show that the code is the same.
-        accepted = () if old.changed_sources(self) else (OF_BYTECODE,)
-
-        def convert(stored: Mapping, by_old_rules: Mapping, current: Mapping) -> dict[str, int]:
-            return {
-                name: current.get(name, one) if by_old_rules.get(name) in (one, *accepted) else one
-                for name, one in stored.items()
-            }
-
-        inputs = {name: one for name, one in self.inputs.items() if name != _MODEL_AS_DATA}
-        return self._replace(
-            sources=convert(self.sources, old.sources, new.sources),
-            inputs=convert(inputs, old.inputs, new.inputs),
-            values=convert(self.values, old.values, new.values),
-            earlier_calls=[
-                *self.earlier_calls,
-                *([new.token] if old.token in self.earlier_calls else []),
-            ],
-        )
+    @property
+    def is_known(self) -> bool:
+        return self.rules > 0
 
     @property
     def token(self) -> int:
@@ -126,11 +97,10 @@ class RunFingerprint(NamedTuple):
 
     def conflicts(self, stored: RunFingerprint) -> list[str]:
         """Returns the differences that make this call another experiment than the stored one."""
-        is_edited, own, theirs = (
-            bool(self.changed_sources(stored)),
-            self.experiment,
-            stored.experiment,
-        )
+        if not stored.is_known:
+            return []
+        is_edited = bool(self.changed_sources(stored))
+        own, theirs = self.experiment, stored.experiment
         # An unchanged script may load the file that it has saved before the interruption.
         found = self.changed_start(stored) if is_edited else []
         if own is not None and theirs is not None:
@@ -154,6 +124,9 @@ class RunFingerprint(NamedTuple):
         compared = range(len(self.weights)) if is_seeded else {*self.loaded, *stored.loaded}
         differs = any(_differ(self.weights[index], stored.weights[index]) for index in compared)
         return [INITIAL_WEIGHTS] if differs else []
+
+
+UNKNOWN_FINGERPRINT = RunFingerprint({}, {}, {}, rules=0)
 
 
 def _differ(first: Sequence[float], second: Sequence[float]) -> bool:

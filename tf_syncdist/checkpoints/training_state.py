@@ -18,7 +18,6 @@ import numpy as np
 import tensorflow as tf
 
 from tf_syncdist.checkpoints import callback_state
-from tf_syncdist.checkpoints.state import callback_attributes
 from tf_syncdist.checkpoints.state.callback_attributes import CallbackAttributes, CallbackKey
 from tf_syncdist.checkpoints.state.changes import Change
 from tf_syncdist.checkpoints.state.outside_variables import (
@@ -52,7 +51,7 @@ class ScriptState(NamedTuple):
     Attributes:
         callbacks: The result of `callback_state.read_states`.
         attributes: For each other callback, what has changed in it.
-        referenced: The values of `ReferencedVariables`; `None` before checkpoint format 5.
+        referenced: The values of `ReferencedVariables`; `None` if they are unknown.
         traced: The values of `TracedVariables`.
         lost_attributes: By callback, the names of the changed values that cannot be stored.
         lost_variables: The names of the variables that are not restored before the first step.
@@ -66,13 +65,6 @@ class ScriptState(NamedTuple):
     lost_attributes: Mapping[CallbackKey, list[str]] = {}
     lost_variables: list[str] = []
     lost_histories: list[str] = []
-
-    @classmethod
-    def of_old_result(cls, result: Mapping[str, Any]) -> ScriptState:
-        """Converts the result in a checkpoint of format 3 or 4."""
-        callbacks = result["callbacks"]
-        attributes = callback_attributes.from_format_4(callbacks["attributes"])
-        return cls(callbacks["states"], attributes, traced=result["other_variables"])
 
     @property
     def gaps(self) -> Gaps:

@@ -283,7 +283,7 @@ class Seeker:
             self.is_aligned and not facts.repeats_numbers(self.own)
         )
         ordered = self.passes.open(self.own, False, origin, attempt, keeps_numbers)
-        # An older checkpoint lacks the length of a pass. Once it is known, a new attempt is faster.
+        # A checkpoint may lack the length of a pass. Once it is known, a new attempt is faster.
         retries = attempt is _Attempt.FAST_FORWARD and facts.is_rereadable and not facts.has_cache
 
         ordered = self._lengths.measuring(ordered, budget.stop if retries else lambda: None)

@@ -4,7 +4,7 @@ import sys
 import types
 from collections.abc import Callable
 
-from tf_syncdist.checkpoints.fit_results import displaced_files, private_copies
+from tf_syncdist.checkpoints.fit_results import private_copies
 from tf_syncdist.checkpoints.fit_results.training_result import TrainingResult
 from tf_syncdist.checkpoints.trainee import Setting
 from tf_syncdist.cluster import departures
@@ -61,14 +61,10 @@ class KerasResult(TrainingResult):
         if self._has_restored_files:
             return
         saves, self._has_restored_files = self.callbacks.saves, True
-        # Only results of format 3 have this entry.
-        saves.restore_files(result.get("earlier_files", {}))
         is_behind = self.is_from_peer and self._worker.role.task_index != 0
         if is_behind and self._files is not None:
             self._files.share_as_in(result["files"], self._trainee.callbacks(), self)
-        for path in saves.due_paths:
-            displaced_files.before_overwriting(path, may_be_only_copy="earlier_files" in result)
-        saves.write_due()
+        saves.write_restored(result.get("spares_files", False))
         self._csv.restore()
         if is_behind:
             saves.write_private_copies(saves.paths)

@@ -169,7 +169,7 @@ class ResumableFit(keras.callbacks.Callback):
         """Handles `on_train_begin` at the place of `BackupAndRestore` among the callbacks.
 
         The driver calls `restore` only after the script's callbacks, which thus begin with the same
-        values in every start. With an older checkpoint, they may need the restored ones instead.
+        values in every start. If their attributes are unknown, they may need the restored model.
         """
         self.set_params(params)
         if not self.model.built:
@@ -178,7 +178,7 @@ class ResumableFit(keras.callbacks.Callback):
                 f"{self.model.name!r}, which is not built. Give it a `keras.Input`, or call it on "
                 "a batch before `fit`."
             )
-        if self._fit is None or self.checkpointer.has_older_format:
+        if self._fit is None or self.checkpointer.lacks_script_state:
             self.restore()
 
     def restore(self) -> None:
@@ -194,7 +194,7 @@ class ResumableFit(keras.callbacks.Callback):
         epoch_iterators.set_initial_epoch(model, restored and restored.epoch or None)
         if restored is None:
             return
-        first_epoch = restored.first_epoch_or(data.first_epoch)
+        first_epoch = data.first_epoch if restored.first_epoch is None else restored.first_epoch
         if call is not None and call.can_seek:
             call.first_epoch = first_epoch
         worker = self._setting.worker
@@ -248,7 +248,7 @@ class ResumableFit(keras.callbacks.Callback):
         elif is_own and restored.num_workers != worker.role.num_workers:
             why = "each worker reads its own data, and the number of workers has changed"
         elif is_own and call.has_own_batches and input_settings.SOURCES not in restored.settings:
-            why = "the backup is from an earlier version, which divided some sources differently"
+            why = "the backup does not record its sources, which may have been divided differently"
         elif not call.order.is_reproducible:
             why = "a `shuffle` with `reshuffle_each_iteration=False` has no seed"
         elif call.order.selecting_variables and is_within_pass and self._may_change_within_pass:

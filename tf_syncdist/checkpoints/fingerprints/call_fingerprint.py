@@ -22,19 +22,19 @@ from tf_syncdist.checkpoints.fingerprints import (
     experiment_parts,
     initial_weights,
     keras_configs,
+    older_rules,
     pipeline_graphs,
     restart_hazards,
     script_sources,
 )
-from tf_syncdist.checkpoints.fingerprints.older_rules import WALKS_BY_VERSION
 from tf_syncdist.checkpoints.fingerprints.python_values import ValueWalk
 from tf_syncdist.checkpoints.fit_results import call_identity
 from tf_syncdist.checkpoints.run_fingerprint import (
     DATA,
     DATASET_SEED,
-    OF_BYTECODE,
     RULES,
     SEED_OF,
+    UNKNOWN_FINGERPRINT,
     VALIDATION_DATA,
     RunFingerprint,
 )
@@ -103,6 +103,7 @@ class CallInputs:
         self._trained, self._callbacks = trained, list(callbacks)
         self._arguments = {k: v for k, v in arguments.items() if k not in ("callbacks", "verbose")}
         self._at_start = _Description({}, {}, set(), set(), False)
+        self._hashes = UNKNOWN_FINGERPRINT
         self._is_loop, self._replicas, self._sketch = is_loop, replicas, sketch
         self._unchecked = {"the values that the body of the loop reads"} if is_loop else set()
 
@@ -110,7 +111,7 @@ class CallInputs:
         """Hashes the call that is starting on this thread."""
         data, model = ValueWalk(is_data=True), ValueWalk()
         self._at_start = self._describe(self._arguments, data, model)
-        found = self._fingerprint(self._at_start, ValueWalk)
+        found = self._hashes = self._fingerprint(self._at_start, ValueWalk)
         return found._replace(
             rules=RULES,
             run=RunId.from_environment(os.environ),
@@ -155,15 +156,14 @@ class CallInputs:
             is_random=call.follows_training or bool(self.random_inputs()),
         )
 
-    def fingerprint_by_older_rules(self, version: int) -> RunFingerprint:
-        """Hashes the same call for `RunFingerprint.migrated`."""
-        walk_type = WALKS_BY_VERSION[version]
-        first, second = (
-            self._describe(self._arguments, walk_type(is_data=True), walk_type()) for _ in range(2)
-        )
-        inputs = {k: v if v == second.inputs[k] else OF_BYTECODE for k, v in first.inputs.items()}
-        values = {k: v if v == second.values[k] else OF_BYTECODE for k, v in first.values.items()}
-        return self._fingerprint(first._replace(inputs=inputs, values=values), walk_type)
+    def rehash(self, stored: Mapping[int, RunFingerprint]) -> dict[int, RunFingerprint]:
+        """Converts stored fingerprints to the current hashing rules; call `fingerprint` first."""
+
+        def hash_call(walk_type: type[ValueWalk]) -> RunFingerprint:
+            found = self._describe(self._arguments, walk_type(is_data=True), walk_type())
+            return self._fingerprint(found, walk_type)
+
+        return older_rules.convert(stored, self._hashes, hash_call)
 
     def random_inputs(self) -> list[str]:
         """Describes what the next start may draw differently; call `fingerprint` first."""

@@ -295,10 +295,7 @@ class ValueWalk:
             if isinstance(held, _CALLABLES) or (is_own and not isinstance(held, keras.Layer)):
                 if name not in ("call", "build") and not name.endswith("_function"):
                     self._record(type(value).__name__, {name: held}, ())
-        return self._describe(self._configuration(value), ())
-
-    def _configuration(self, value: Any) -> Any:
-        return keras_configs.configuration(value)
+        return self._describe(keras_configs.configuration(value), ())
 
     def _of_class(self, kind: type, names: Collection[str]) -> tuple[object, set[str]]:
         """Describes the script's part of a class; also returns `names` and those of its methods."""

@@ -2,8 +2,8 @@
 
 A resumed script may skip calls, so a call is located by the text of the statements on the stack,
 and by the variables of the loops around them. That only tells the calls of a script apart; whether
-a result is still valid follows from its `RunFingerprint`. Checkpoints of format 3 hold nothing but
-these hashes, so the formulas must not change.
+a result is still valid follows from its `RunFingerprint`. Checkpoints hold these hashes, so the
+formulas must not change.
 """
 
 import ast

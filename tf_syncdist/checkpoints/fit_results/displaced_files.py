@@ -1,8 +1,8 @@
 """Saves a `ModelCheckpoint` file from restored folds, if it may be the only copy of a best model.
 
-A checkpoint of format 3 within a `fit` does not hold the best model so far. The restored results of
-earlier folds are written to the same path, so the file waits under a hidden name until the
-interrupted fold has resumed.
+The checkpoint of an interrupted fold may lack its best model so far. The restored results of
+earlier folds are written to the same path, so if they have `spares_files`, the file waits under a
+hidden name until the interrupted fold has resumed.
 """
 
 import contextlib

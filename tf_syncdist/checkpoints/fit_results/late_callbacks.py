@@ -161,7 +161,7 @@ class LateCallbacks:
         return {name: dict(getattr(self, name)) for name in _LOG_FIELDS}
 
     def restore_logs(self, stored: Mapping[str, Any]) -> None:
-        """Adds the result of another process' `read_logs`. Older checkpoints lack some fields."""
+        """Adds the result of another process' `read_logs`, whose fields are optional."""
         self.logs = stored.get("logs", {}) | self.logs
         self.columns = stored.get("columns", {}) | self.columns
         self.first_rows |= stored.get("first_rows", {})

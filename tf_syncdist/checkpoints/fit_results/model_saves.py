@@ -122,12 +122,6 @@ class ModelSaves:
     def reused_paths(self) -> list[str]:
         return [self._path_of(key) for key in self._saves if self._callbacks[key] in self.reused]
 
-    @property
-    def due_paths(self) -> list[str]:
-        """The paths that `write_due` would write."""
-        own = (key for key in self._saves if self._callbacks[key] not in self.silenced)
-        return [self._path_of(key) for key in own if self._saves[key].is_due]
-
     # Transfers and checkpoints.
 
     def read(self) -> dict[str, tuple | None]:
@@ -143,22 +137,19 @@ class ModelSaves:
             if own is None or (own.epoch, own.batch) != (received.epoch, received.batch):
                 self._saves[key] = received
 
-    def restore_files(self, files: Mapping[str, bytes]) -> None:
-        """Adopts the contents of files, for callbacks whose last save is not known otherwise."""
-        self.restore({k: (-1, None, {}, files[k]) for k in files.keys() - self._saves.keys()})
-
     def resume(self, saves: Mapping[str, tuple | None], warn: Callable[[str], None]) -> None:
         """Writes the files as they were at a checkpoint. Call it after restoring the callbacks."""
         self._has_resumed = True
         self.restore(saves)
-        # Checkpoints before format 4 have no saves, nor has the copy of a worker without callbacks.
+        # A save may be unknown, as in the copy of a worker without callbacks.
         for key in self._callbacks.keys() - saves.keys():
             callback = self._callbacks[key]
             has_saved = callback.best is not None and np.isfinite(callback.best)
             if "{" in callback.filepath or "://" in callback.filepath:
                 continue
             if (content := displaced_files.read_original(callback.filepath)) is not None:
-                self.restore_files({key: content} if has_saved else {})
+                if has_saved:
+                    self._saves.setdefault(key, _Save(-1, None, {}, content))
             elif has_saved and callback.save_best_only:
                 callback.best = None
                 warn(
@@ -176,6 +167,13 @@ class ModelSaves:
                 self._write_shared(key)
             elif save.is_due and not save.is_copied:
                 private_copies.drop(self._path_of(key))
+
+    def write_restored(self, spares_files: bool) -> None:
+        """Like `write_due`, for a call that was not trained; see `displaced_files.py`."""
+        for key, save in self._saves.items():
+            if save.is_due and self._callbacks[key] not in self.silenced:
+                displaced_files.before_overwriting(self._path_of(key), spares_files)
+        self.write_due()
 
     def write_numbered(self) -> None:
         """Writes an absent chief's files whose names differ between epochs.

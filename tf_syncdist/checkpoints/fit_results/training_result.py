@@ -11,7 +11,7 @@ from tf_syncdist.checkpoints.fit_results.late_callbacks import LateCallbacks
 from tf_syncdist.checkpoints.job_backups import JobBackups
 from tf_syncdist.checkpoints.script_backups import script_backups
 from tf_syncdist.checkpoints.trainee import Setting, Trainee
-from tf_syncdist.checkpoints.training_state import ScriptState, TrainingState
+from tf_syncdist.checkpoints.training_state import TrainingState
 from tf_syncdist.cluster.common_seed import common_seed
 from tf_syncdist.data.order.input_order import InputOrder
 from tf_syncdist.errors import ModelMismatchError, ResultUnavailableError
@@ -110,7 +110,7 @@ class TrainingResult:
             for copy, value in zip(variable_adapter.components(metric.value), copies, strict=False):
                 if copy.shape == value.shape:
                     copy.assign(value)
-        self._restore_callbacks(result)
+        self._restore_callbacks(result["callbacks"])
         if self.order is not None:
             self.order.skip(result["shuffles"])
         ends = zip(self._generators, result["generators"], strict=False)
@@ -120,13 +120,9 @@ class TrainingResult:
                 generator.set_state(state.tolist())
         self.backup = self.backup or result["backup"]
         self.earlier_backups = result["earlier_backups"]
-        # Results of format 3 do not record the script's calls.
-        script_backups.calls.update(result.get("calls", ()))
+        script_backups.calls.update(result["calls"])
 
-    def _restore_callbacks(self, result: FitResult) -> None:
-        received = result["callbacks"]
-        if "script" not in received:
-            received = received | {"script": ScriptState.of_old_result(result)._asdict()}
+    def _restore_callbacks(self, received: Mapping[str, Any]) -> None:
         gaps = self.callbacks.restore(received)
         if gaps.variables:
             raise ResultUnavailableError(

@@ -14,9 +14,8 @@ import keras
 import numpy as np
 
 from tf_syncdist.checkpoints.state import fields
-from tf_syncdist.checkpoints.state.changes import EDIT, FILL, UNDOABLE_BYTES, Baseline, Change
+from tf_syncdist.checkpoints.state.changes import UNDOABLE_BYTES, Baseline, Change
 from tf_syncdist.checkpoints.state.dataset_use import DatasetUse, names_in, use_of_datasets
-from tf_syncdist.checkpoints.state.encoding import Encoder
 from tf_syncdist.checkpoints.state.selections import HookValues, ModelValues
 from tf_syncdist.tf_internals.known_code.code_objects import is_function_of_script
 from tf_syncdist.tf_internals.known_code.project_files import is_of_project
@@ -162,17 +161,6 @@ class CallbackAttributes:
         if _TRACED in changes:
             self.model.restore_traced(changes[_TRACED])
         return {key: names for key, names in misfits.items() if names}
-
-
-def from_format_4(
-    stored: Mapping[CallbackKey, Mapping[str, Any]],
-) -> dict[CallbackKey, Change | None]:
-    """Converts the attributes in a result of checkpoint format 3 or 4, which are plain trees."""
-    encode = Encoder().encode
-    return {
-        key: (EDIT, ({name: (FILL, encode(value)) for name, value in values.items()}, []))
-        for key, values in stored.items()
-    }
 
 
 def _may_have_attributes(callback: Any) -> bool:

@@ -26,7 +26,7 @@ from tf_syncdist.tf_internals import variable_adapter, variables
 from tf_syncdist.transport.collectives import columns
 
 PLAIN = frozenset({bool, bytes, float, int, str, types.NoneType})
-# Format 5 has the name of one of these clocks instead of a value that resembled its reading.
+# A tree of the kind "clock" names one of these, and stands for its reading when it is decoded.
 _CLOCKS: dict[str, Callable[[], Any]] = {
     "time": time.time,
     "monotonic": time.monotonic,

@@ -7,7 +7,7 @@ class Section(enum.IntEnum):
     """Which elements of a pass are read. Checkpoints store the value."""
 
     WHOLE = 0
-    # Older checkpoints have these two, whose head is the first elements despite a later shuffle.
+    # This head is the first elements despite a later shuffle. Only a resumed pass can have it.
     UNSHUFFLED_HEAD = 1
     UNSHUFFLED_REST = 2
     HEAD = 3

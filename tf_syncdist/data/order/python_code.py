@@ -73,7 +73,7 @@ class GlobalGenerators:
         self._worker = worker
         self._has_threads = has_threads
         self._journal, self._own = journal, own
-        # Older checkpoints lack the own generators, so those come last.
+        # A checkpoint may lack the own generators, so those come last.
         self._seeded = [one for one, state in self._entries if state] + [one for one, _ in own]
         self._has_diverged = self._has_own_diverged = False
         self._records_epochs = self._is_new_pass = False
