@@ -9,7 +9,6 @@ import enum
 import logging
 import math
 from collections.abc import Callable
-from typing import Protocol
 
 import tensorflow as tf
 
@@ -24,6 +23,7 @@ from tf_syncdist.data.input_plan import (
     InputStart,
     position_after,
 )
+from tf_syncdist.data.job_inputs import JobInputs
 from tf_syncdist.data.order.input_marks import InputPosition
 from tf_syncdist.data.passes import Passes
 from tf_syncdist.data.seeking import meters
@@ -38,20 +38,6 @@ _log = logging.getLogger("tf_syncdist")
 # An iterator that spans several passes repeats seeded augmentation for fewer batches than this.
 # Otherwise a resume would prepare the input of all earlier epochs again.
 _AUGMENTATION_BATCHES = 1000
-
-
-class JobSteps(Protocol):
-    """What a `Seeker` needs to know about the steps of its job."""
-
-    def count_steps(self) -> int: ...
-
-    def count_missed_steps(self) -> int: ...
-
-    def is_replayed(self, step: int) -> bool: ...
-
-    def knows_end_of_pass(self, step: int) -> bool: ...
-
-    def announce(self, text: str) -> None: ...
 
 
 class _Attempt(enum.IntEnum):
@@ -89,7 +75,7 @@ class Seeker:
     passes: Passes
     own: tf.data.Dataset
     for_steps: Callable[[tf.data.Dataset], tf.data.Dataset]
-    job: JobSteps | None = None
+    job: JobInputs | None = None
     is_aligned: bool = True
     skips_replayed: bool = False
     only_seeks: bool = False
