@@ -12,8 +12,6 @@ from tf_syncdist.data.batches.elements import map_elements
 from tf_syncdist.data.input_plan import UNKNOWN_LENGTH, FitInput, InputPlan
 from tf_syncdist.data.job_inputs import JobInputs, OpenInput
 from tf_syncdist.data.sources.batch_pieces import BatchSplitter
-from tf_syncdist.data.sources.piece_reader import AgreedInput
-from tf_syncdist.data.sources.step_sizes import StepSizes
 from tf_syncdist.tf_internals import input_adapter
 
 
@@ -81,7 +79,7 @@ class PerWorkerInput:
 
         return sharding.group(map_elements(batches, with_size), self.devices, without_examples)
 
-    def _any_piece(self) -> rows.Part:
+    def any_piece(self) -> rows.Part:
         """Returns a valid piece, for a worker that has resumed or rejoined after its last one."""
         assert self.fit is not None
         batch = peeking.first_without_caches(self.opened.rules.dataset, self.opened.pipeline.order)
@@ -91,18 +89,6 @@ class PerWorkerInput:
         if self.fit.has_replica_batches:
             return next(iter(self._grouped(single)))
         return next(iter(rows.split(self._splitter.split(single), self.devices)))
-
-    def agreed_input(self) -> AgreedInput | None:
-        if self.fit is None or not self.plan.agrees_on_sizes:
-            return None
-        job, key = self.job, self.opened.pipeline.order.key
-        return AgreedInput(
-            StepSizes(job.session, job.controller, key, self.plan.is_open_ended),
-            job.count_missed_steps,
-            self._any_piece,
-            has_static_size=rows.static_size(self.opened.rules.dataset.element_spec) is not None,
-            steps_per_execution=self.fit.steps_per_execution,
-        )
 
 
 def _count_examples(batch: Any) -> tf.Tensor:

@@ -23,9 +23,7 @@ from tf_syncdist.data.sources.batch_pieces import (
 )
 from tf_syncdist.data.sources.batch_turns import ShareTurns
 from tf_syncdist.data.sources.part_builder import PartBuilder
-from tf_syncdist.data.sources.piece_reader import AgreedInput
 from tf_syncdist.data.sources.share_pieces import ShareSplitter
-from tf_syncdist.data.sources.step_sizes import StepSizes
 from tf_syncdist.data.sources.turn_cycle import Portion
 from tf_syncdist.tf_internals import input_adapter
 from tf_syncdist.tf_internals.datasets import lifetime, nodes
@@ -157,26 +155,13 @@ class SourceInput:
     def _any_splitter(self) -> BatchSplitter:
         return BatchSplitter(self.assignment.parts, with_sizes=True)
 
-    def _any_piece(self) -> rows.Part:
+    def any_piece(self) -> rows.Part:
         """Returns a piece of the script's first batch, for a worker whose part is used up."""
         batch = peeking.first_without_caches(self.opened.rules.dataset, self.opened.pipeline.order)
         if batch is None:
             raise ValueError(input_warnings.empty_part(self.assignment.worker))
         pieces = self._any_splitter.split(tf.data.Dataset.from_tensors(batch))
         return next(lifetime.iterate(rows.split(pieces, self.devices)))
-
-    def agreed_input(self) -> AgreedInput | None:
-        if self.fit is None or not self.plan.agrees_on_sizes:
-            return None
-        job, key = self.job, self.opened.pipeline.order.key
-        is_head = self.assignment.section.is_head
-        return AgreedInput(
-            StepSizes(job.session, job.controller, key, self.plan.is_open_ended, is_head),
-            job.count_missed_steps,
-            self._any_piece,
-            has_static_size=rows.static_size(self.opened.rules.dataset.element_spec) is not None,
-            steps_per_execution=self.fit.steps_per_execution,
-        )
 
 
 def _share_splitter(

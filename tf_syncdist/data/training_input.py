@@ -42,7 +42,8 @@ from tf_syncdist.data.seeking.pipeline_facts import can_be_restarted
 from tf_syncdist.data.source_choice import choose_source_plan, follow_shares, has_divisible_source
 from tf_syncdist.data.source_input import SourceInput
 from tf_syncdist.data.sources import source_plan
-from tf_syncdist.data.sources.step_sizes import WINDOW
+from tf_syncdist.data.sources.piece_reader import AgreedInput
+from tf_syncdist.data.sources.step_sizes import WINDOW, StepSizes
 from tf_syncdist.data.sources.torch_loaders import is_loader
 from tf_syncdist.tf_internals.datasets import nodes
 from tf_syncdist.tf_internals.grain_datasets import is_grain
@@ -273,11 +274,24 @@ class ReplicaInput:
             seeker,
             self._skip_control if self._divided.can_skip else None,
             spec=self.preparer and self.preparer.spec,
-            agreed=self._own.agreed_input() if self._own else None,
+            agreed=self._agreed_input(),
         )
         if self.scheduled is not None:
             dataset.select = self.scheduled.select
         return dataset
+
+    def _agreed_input(self) -> AgreedInput | None:
+        if self._own is None or self._fit is None or not self.plan.agrees_on_sizes:
+            return None
+        job, key = self._job, self._order.key
+        is_head = self.plan.division is Division.OWN_SOURCE and self._assignment.section.is_head
+        return AgreedInput(
+            StepSizes(job.session, job.controller, key, self.plan.is_open_ended, is_head),
+            job.count_missed_steps,
+            self._own.any_piece,
+            has_static_size=rows.static_size(self._input.rules.dataset.element_spec) is not None,
+            steps_per_execution=self._fit.steps_per_execution,
+        )
 
     def _for_steps(self, dataset: tf.data.Dataset) -> tf.data.Dataset:
         plan, order = self.plan, self._order
