@@ -94,11 +94,7 @@ class Rules:
 
     def may_defer_rows(self, node: tf.data.Dataset) -> bool:
         """Returns whether a `map` over batches may run on only this worker's part of each."""
-        (function,) = nodes.functions(node)
-        # A static batch size may have become a constant of the graph, or be checked at run time.
-        if randomness.states_batch_size(function):
-            return False
-        return self.may_defer(node) and randomness.is_row_wise(function)
+        return not randomness.depends_on_batch(node) and self.may_defer(node)
 
     def may_cache_rows(self, cache: tf.data.Dataset) -> bool:
         """Returns whether a worker may cache only its part of each batch; see rule 9."""
@@ -127,11 +123,7 @@ class Rules:
         """
         rewritten = rewrite(self)
         dataset = result_of(rewritten)
-        seeded = {
-            id(node)
-            for node in nodes.walk(self.dataset)
-            if nodes.kind(node) in nodes.MAPS and nodes.functions(node)[0].is_seeded
-        }
+        seeded = {id(node) for node in nodes.walk(self.dataset) if randomness.is_seeded_map(node)}
         if dataset is None or seeded.isdisjoint(id(nodes.origin(n)) for n in nodes.walk(dataset)):
             return rewritten
         return rewrite(dataclasses.replace(self, defers_seeded=False))

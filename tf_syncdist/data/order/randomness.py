@@ -166,6 +166,10 @@ def _changes_values_only(function: DatasetFunction) -> bool:
     return not function.generator_states
 
 
+def is_seeded_map(node: tf.data.Dataset) -> bool:
+    return nodes.kind(node) in nodes.MAPS and nodes.functions(node)[0].is_seeded
+
+
 def nodes_of_batches(dataset: tf.data.Dataset) -> set[int]:
     """Returns the ids of the nodes whose elements are batches rather than examples."""
     batching = (*nodes.BATCHES, "GroupByWindow")
@@ -199,10 +203,12 @@ def kinds_of_results(function: DatasetFunction) -> list[TensorKind]:
     return analysis.output_kinds
 
 
-def states_batch_size(function: DatasetFunction) -> bool:
-    """Returns whether a function of a batch may have been traced for one batch size only."""
+def depends_on_batch(node: tf.data.Dataset) -> bool:
+    """Returns whether a `map` over batches may do more than transform each example."""
+    (function,) = nodes.functions(node)
     analysis = _analyze_rows(function)
-    return analysis is None or analysis.states_batch_size
+    # A static batch size may have become a constant of the graph, or be checked at run time.
+    return analysis is None or analysis.states_batch_size or not is_row_wise(function)
 
 
 def is_row_wise(function: DatasetFunction) -> bool:

@@ -11,9 +11,9 @@ from tf_syncdist.data.batches import rows
 from tf_syncdist.data.batches.assignment import bounds
 from tf_syncdist.data.batches.elements import map_elements, no_autograph, reporting
 from tf_syncdist.data.batches.ratios import with_ratio
+from tf_syncdist.data.order.randomness import depends_on_batch
 from tf_syncdist.data.sources.batch_turns import BatchTurns
 from tf_syncdist.data.sources.source_plan import OwnNode, SourcePlan, cuts_of
-from tf_syncdist.data.sources.source_planner import depends_on_batch
 from tf_syncdist.tf_internals.datasets import nodes
 
 _KEEPS_ORDER = (*nodes.MAPS, *nodes.CACHES, "AssertCardinality", "Options", "Prefetch", "Zip")

@@ -19,7 +19,7 @@ from collections.abc import Callable
 
 import tensorflow as tf
 
-from tf_syncdist.data.order import randomness
+from tf_syncdist.data.order.randomness import Randomness, depends_on_batch, is_seeded_map
 from tf_syncdist.data.order.shuffles import has_lasting_order
 from tf_syncdist.data.sources import record_files
 from tf_syncdist.data.sources.source_plan import (
@@ -120,17 +120,11 @@ def earliest_cuts(dataset: tf.data.Dataset, limits: SourceLimits) -> SourcePlan:
         own, common = own_nodes(plan), common_nodes(plan)
         # All Python code shares the global random generators, and two seeded functions may have to
         # draw the same numbers. So each of these groups must stay on one side of the cut.
-        groups = (calls_python, _is_seeded_map)
+        groups = (calls_python, is_seeded_map)
         split = [group for group in groups if any(map(group, own)) and any(map(group, common))]
         if not split:
             return plan
         barriers += split
-
-
-def depends_on_batch(node: tf.data.Dataset) -> bool:
-    """Returns whether a `map` over batches may do more than transform each example."""
-    (function,) = nodes.functions(node)
-    return randomness.states_batch_size(function) or not randomness.is_row_wise(function)
 
 
 def _count_paths(dataset: tf.data.Dataset) -> int:
@@ -139,10 +133,6 @@ def _count_paths(dataset: tf.data.Dataset) -> int:
     for node in nodes.walk(dataset):
         counts[id(node)] = 1 + sum(counts[id(source)] for source in nodes.inputs(node))
     return counts[id(dataset)]
-
-
-def _is_seeded_map(node: tf.data.Dataset) -> bool:
-    return nodes.kind(node) in nodes.MAPS and nodes.functions(node)[0].is_seeded
 
 
 class _SourcePlanner:
@@ -155,7 +145,7 @@ class _SourcePlanner:
         barriers: list[Callable[[tf.data.Dataset], bool]],
     ) -> None:
         self._limits, self._barriers = limits, barriers
-        self._randomness = randomness.Randomness(dataset, slices_batches=False)
+        self._randomness = Randomness(dataset, slices_batches=False)
 
     def plan(self, node: tf.data.Dataset, later: _Later) -> SourcePlan:
         found = self._pass(node, later) if self._can_run_on_part(node, later) else None
