@@ -6,7 +6,7 @@ import tensorflow as tf
 
 from tf_syncdist.data import elastic_batches
 from tf_syncdist.data.division.streams import RandomStreams
-from tf_syncdist.data.input_plan import position
+from tf_syncdist.data.input_plan import FitInput, position_after
 from tf_syncdist.step.elastic.pieces import PiecesOfBatch
 
 from .dividing import rules_of
@@ -80,7 +80,8 @@ def test_a_custom_loop_is_told_of_tensors_that_have_no_row_for_each_example() ->
 
 
 def test_where_the_others_are_follows_from_their_epoch() -> None:
-    assert position(3, None, 10) == (3, 0)
-    assert position(3, 4, tf.data.INFINITE_CARDINALITY) == (0, 12)
+    assert position_after(3, FitInput(), 10) == (3, 0)
+    fit = FitInput(steps_per_epoch=4)
+    assert position_after(3, fit, tf.data.INFINITE_CARDINALITY) == (0, 12)
     # The third epoch had only two batches.
-    assert position(4, 4, 10) == (1, 4)
+    assert position_after(4, fit, 10) == (1, 4)

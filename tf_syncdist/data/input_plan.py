@@ -375,22 +375,12 @@ def position_after(epochs: int, fit: FitInput | None, batches: int) -> tuple[int
     length = batches if fit.python_batches is None else fit.python_batches
     # Keras never ends an epoch within an execution.
     steps, at_once = fit.steps_per_epoch, fit.steps_per_execution
-    return position(epochs, steps and -(-steps // at_once) * at_once, length)
-
-
-def position(epochs: int, steps_per_epoch: int | None, length: int) -> tuple[int, int]:
-    """Returns how many whole passes and further batches some epochs of `fit` read.
-
-    Args:
-        epochs: The number of epochs.
-        steps_per_epoch: The argument of `fit`.
-        length: The number of batches in a pass; negative if it is endless or unknown.
-    """
-    if not steps_per_epoch:
+    steps = steps and -(-steps // at_once) * at_once
+    if not steps:
         return epochs, 0
     # An epoch ends early if the pass ends.
-    passes, epochs = divmod(epochs, -(-length // steps_per_epoch)) if length > 0 else (0, epochs)
-    return passes, epochs * steps_per_epoch
+    passes, epochs = divmod(epochs, -(-length // steps)) if length > 0 else (0, epochs)
+    return passes, epochs * steps
 
 
 class ChangeLimit(NamedTuple):
