@@ -256,12 +256,6 @@ class BackupDirectory:
             self._delete_one(file)
         return backup_names.checkpoints_in(file for file in files if file not in own)
 
-    def describe_failed_cleanup(self, reason: str) -> str:
-        return (
-            f"training is complete, but its backups in {self.path} could not be deleted: {reason}. "
-            "Delete them, or the next run will resume from them"
-        )
-
     def delete_if_empty(self) -> None:
         # An empty directory does no harm.
         with contextlib.suppress(OSError):

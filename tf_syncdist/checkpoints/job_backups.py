@@ -415,7 +415,10 @@ class JobBackups:
             )
 
     def _warn_of_failed_cleanup(self, reason: str) -> None:
-        self._warn(self._directory.describe_failed_cleanup(reason))
+        self._warn(
+            f"training is complete, but its backups in {self._directory.path} could not be "
+            f"deleted: {reason}. Delete them, or the next run will resume from them"
+        )
 
     def close(self) -> None:
         """Deletes this worker's claim."""
