@@ -27,9 +27,8 @@ class CompileArguments(NamedTuple):
 
 def configuration(value: Any) -> Any:
     """Returns `get_config()` without automatic names; `None` if the object does not support it."""
-    with warnings.catch_warnings(), contextlib.suppress(Exception):
-        # `get_config` warns about lambdas, and may fail for custom objects.
-        warnings.simplefilter("ignore")
+    # `get_config` warns about lambdas, and may fail for custom objects.
+    with warnings.catch_warnings(action="ignore"), contextlib.suppress(Exception):
         # The layers of a `Sequential` are described one by one, whether or not it is built.
         return None if isinstance(value, keras.Sequential) else _cleaned(value.get_config(), {})
     return None
@@ -64,9 +63,8 @@ def is_configurable(value: Any) -> bool:
 
 def compile_arguments(model: keras.Model) -> CompileArguments:
     config: Mapping[str, Any] = {}
-    with warnings.catch_warnings(), contextlib.suppress(Exception):
-        # As in `configuration`.
-        warnings.simplefilter("ignore")
+    # As in `configuration`.
+    with warnings.catch_warnings(action="ignore"), contextlib.suppress(Exception):
         config = _cleaned(model.get_compile_config() or {}, {})
     serialized = map(config.get, CompileArguments._fields[:-1])
     return CompileArguments._make([*serialized, getattr(model, "loss", None)])

@@ -27,9 +27,8 @@ def differs_from_file(path: str, module: object) -> bool:
     if not loaded:
         return False
     try:
-        with warnings.catch_warnings():
-            # The import has shown them.
-            warnings.simplefilter("ignore")
+        # The import has shown the warnings.
+        with warnings.catch_warnings(action="ignore"):
             compiled = compile(Path(path).read_bytes(), path, "exec", dont_inherit=True)
     except OSError, SyntaxError, ValueError:
         return True
