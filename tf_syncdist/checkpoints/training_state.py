@@ -109,11 +109,12 @@ class TrainingState:
 
     Attributes:
         trainee: What is trained.
+        attributes: Tracks the attributes of the script's callbacks, from `begin` on.
     """
 
     def __init__(self, setting: Setting, trainee: Trainee) -> None:
         self._setting, self.trainee = setting, trainee
-        self._attributes, self._referenced = CallbackAttributes(), ReferencedVariables()
+        self.attributes, self._referenced = CallbackAttributes(), ReferencedVariables()
         self._traced: TracedVariables | None = None
         self._has_begun = False
 
@@ -126,7 +127,7 @@ class TrainingState:
             return
         self._has_begun, worker = True, self._setting.worker
         self._referenced = ReferencedVariables(self.trainee.roots(), self._own_ids())
-        self._attributes = CallbackAttributes(
+        self.attributes = CallbackAttributes(
             self.trainee.callbacks(),
             self._known_ids(),
             _WeightHashes(self.trainee.existing_variables()).contains,
@@ -134,10 +135,6 @@ class TrainingState:
         )
         if worker is not None and self._setting.is_data_parallel:
             self._traced = TracedVariables(worker)
-
-    @property
-    def attributes(self) -> CallbackAttributes:
-        return self._attributes
 
     @property
     def outside_variables(self) -> Mapping[str, tf.Variable]:
@@ -160,8 +157,8 @@ class TrainingState:
                 variables.
             includes_stoppers: Whether to include the callbacks that only stop training.
         """
-        attributes, lost_attributes = self._attributes.read()
-        for key in () if includes_stoppers else self._attributes.stoppers:
+        attributes, lost_attributes = self.attributes.read()
+        for key in () if includes_stoppers else self.attributes.stoppers:
             attributes[key] = None
         traced: ByName = []
         lost_variables: list[str] = []
@@ -174,13 +171,13 @@ class TrainingState:
             traced,
             lost_attributes,
             lost_variables,
-            self._attributes.conflicts,
+            self.attributes.conflicts,
         )
 
     def restore(self, state: ScriptState, has_all_steps: bool = False) -> Gaps:
         """Adopts the state of another process; returns the values that it has not restored."""
         missing = self.restore_variables(state)
-        misfits = self._attributes.restore(state.attributes, has_all_steps)
+        misfits = self.attributes.restore(state.attributes, has_all_steps)
         callback_state.restore_states(self.trainee.callbacks(), state.callbacks)
         return Gaps(misfits | dict(state.lost_attributes), missing, state.lost_histories)
 
@@ -196,16 +193,16 @@ class TrainingState:
     @property
     def writers(self) -> set[str]:
         """The names of the script's callbacks that assign variables or change the input."""
-        return {name for name, _ in self._attributes.writers}
+        return {name for name, _ in self.attributes.writers}
 
     def affects_training(self, gaps: Gaps) -> bool:
         """Returns whether a process with these gaps may assign other values than its peers."""
-        return not self._attributes.writers.isdisjoint(gaps.attributes)
+        return not self.attributes.writers.isdisjoint(gaps.attributes)
 
     def unknown_writers(self, state: ScriptState) -> dict[CallbackKey, list[str]]:
         """Returns the callbacks that assign variables, have state, and are not in `state`."""
-        absent = self._attributes.writers - state.attributes.keys()
-        changes = self._attributes.read()[0] if absent else {}
+        absent = self.attributes.writers - state.attributes.keys()
+        changes = self.attributes.read()[0] if absent else {}
         return {key: [key[0]] for key in absent if changes[key] is not None}
 
 
