@@ -30,7 +30,7 @@ SUM_DTYPES = {
 
 def count_writes(function: Any) -> Counter[int]:
     """Returns how many operations write each variable, those in called functions included."""
-    writes = update_rules.writes_of(function, function.graph.variables)
+    writes = update_rules.writes_of(function)
     return Counter({variable: len(rules) for variable, rules in writes.items()})
 
 

@@ -63,7 +63,7 @@ def find(
 
     Unchanged variables have no entry.
     """
-    writes = writes_of(function, variables, {id(v) for v in metrics}, follows=True)
+    writes = _read(function, variables, {id(v) for v in metrics}, follows=True).writes
     return {v: joint(set(rules)) for v, rules in writes.items() if set(rules) != {_SAME}}
 
 
@@ -110,7 +110,7 @@ def _written_from_batch(
     function: Any, used: Sequence[tf.Variable], candidates: Sequence[tf.Variable]
 ) -> list[tf.Variable]:
     first = {id(variable_adapter.components(v)[0]): v for v in candidates}
-    if not first or not first.keys() & writes_of(function, function.graph.variables).keys():
+    if not first or not first.keys() & writes_of(function).keys():
         return []
     local = [variable_adapter.components(v)[0] for v in used if is_local(v)]
     watched = [*local, *(variable_adapter.components(v)[0] for v in candidates)]
@@ -121,17 +121,12 @@ def _written_from_batch(
     return [v for variable, v in first.items() if variable in apart]
 
 
-def writes_of(
-    function: Any,
-    variables: Iterable[tf.Variable],
-    metrics: Collection[int] = (),
-    follows: bool = False,
-) -> dict[int, list[UpdateRule]]:
-    """Classifies each variable write in a function, for example as a sum or a moving average.
+def writes_of(function: Any) -> dict[int, list[UpdateRule]]:
+    """Returns, by variable id, one entry for each write in a function.
 
-    The classification is valid only with `follows`, which tracks data flow and takes longer.
+    The rules in the entries are not valid. `find` tracks data flow for those, which takes longer.
     """
-    return _read(function, variables, metrics, follows).writes
+    return _read(function, function.graph.variables, (), follows=False).writes
 
 
 def _read(
