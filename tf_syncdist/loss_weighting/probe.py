@@ -303,11 +303,10 @@ class StepProbe:
         return self._placeholder(source.shape, _dtype_of(source), declaration)
 
     def _placeholder(
-        self, shape: Any, dtype: Any, declaration: step_trace.Declaration | None = None
+        self, shape: Any, dtype: Any, declaration: step_trace.Declaration
     ) -> tf.Tensor:
         tensor = tf.compat.v1.placeholder(dtype, shape)
-        if declaration is not None:
-            self.trace.declare(tensor, declaration)
+        self.trace.declare(tensor, declaration)
         return tensor
 
     def _input_like(self, value: Any) -> Any:

@@ -14,8 +14,6 @@ def has_composites(batch: Any) -> bool:
 
 def placeholder_like(value: Any, rows: int | None = None) -> Any:
     """Returns a placeholder of the same type as a tensor or spec, with another batch size."""
-    if value is None:
-        return None
     spec = _spec_of(value, rows)
     parts = tf.nest.flatten(spec, expand_composites=True)
     return _packed(spec, [tf.compat.v1.placeholder(part.dtype, part.shape) for part in parts])
