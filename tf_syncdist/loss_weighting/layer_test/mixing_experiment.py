@@ -7,7 +7,7 @@ first pass, so that each layer is judged by itself. No rule about any operation 
 
 import contextlib
 import dataclasses
-from collections.abc import Callable, Hashable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from typing import Any
 
 import keras
@@ -51,7 +51,7 @@ class _Call:
     """
 
     layer: keras.Layer
-    is_judged: bool = True
+    is_judged: bool
     communicates: bool = False
 
 
@@ -157,9 +157,12 @@ class MixingExperiment:
         caller = self._calls[-1].layer if self._calls else None
         inputs = _tensors_in((args, kwargs))
         has_clean_input = self._observe(Boundary(key, is_input=True), inputs, caller) is None
-        with self._calling(layer) as call:
-            call.is_judged = has_clean_input
+        call = _Call(layer, is_judged=has_clean_input)
+        self._calls.append(call)
+        try:
             outputs = original(layer, *args, **kwargs)
+        finally:
+            self._calls.pop()
         first = self._observe_output(key, call, _tensors_in(outputs))
         if builtin_layers.is_known_to_mix(layer) and not self._has_gathered:
             self._found.mixed[Boundary(key)] = layer
@@ -170,14 +173,6 @@ class MixingExperiment:
         if of_examples and self._calls:
             self._observe_output(self._key_of(layer), self._calls[-1], of_examples)
         original(layer, loss)
-
-    @contextlib.contextmanager
-    def _calling(self, layer: keras.Layer) -> Iterator[_Call]:
-        self._calls.append(_Call(layer))
-        try:
-            yield self._calls[-1]
-        finally:
-            self._calls.pop()
 
     def _excuse_calls(self) -> None:
         """Records that the result of the current layer says nothing about it."""
