@@ -98,12 +98,8 @@ def is_kept(variable: tf.Variable) -> bool:
     Those that no optimizer updates are; they are combined after an epoch.
     """
     return (
-        not variable_adapter.is_sync_on_read(variable)
-        and not is_weight(variable)
-        and variable.dtype not in (tf.string, tf.variant, tf.resource)
-        and not is_accumulator(variable)
-        and not is_own_random_state(variable)
-        and not is_compression_state(variable)
+        not is_weight(variable)
+        and bool(synchronized([variable]))
         and not is_loss_scale(variable)
         and not is_recurrent_state(variable)
     )
