@@ -221,8 +221,7 @@ def _is_increment(value: Any, variable: tf.Variable) -> bool:
     """Returns whether a graph computes a value as a variable plus or minus something."""
     if not tf.is_symbolic_tensor(value) or value.op.type not in ("AddV2", "Sub"):
         return False
-    handles = {id(copy.handle) for copy in variable_adapter.components(variable)}
-    own = {id(inner) for outer, inner in value.graph.captures if id(outer) in handles}
+    own = {id(handle) for handle, _ in variable_adapter.captured_by(value.graph, [variable])}
     terms = value.op.inputs if value.op.type == "AddV2" else value.op.inputs[:1]
     return any(t.op.type == "ReadVariableOp" and id(t.op.inputs[0]) in own for t in terms)
 

@@ -1,6 +1,6 @@
 """The private parts of distributed variables and values; see `private_names.py`."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import keras
@@ -33,6 +33,14 @@ _in_stateless_scope = private("keras.src.backend.common.stateless_scope", "in_st
 def variables_used_in(graph: tf.Graph) -> list[tf.Variable]:
     """Returns the variables that a graph uses; `graph.variables` is set only for a function."""
     return [copy for used in private(graph, "_watched_variables") for copy in components(used)]
+
+
+def captured_by(
+    graph: tf.Graph, variables: Iterable[tf.Variable]
+) -> list[tuple[tf.Tensor, tf.Variable]]:
+    """Returns each tensor through which a graph reaches one of `variables`, with that variable."""
+    known = {id(copy.handle): v for v in variables for copy in components(v)}
+    return [(inner, known[id(outer)]) for outer, inner in graph.captures if id(outer) in known]
 
 
 def number_sums_over_gpus_while_tracing() -> None:

@@ -52,12 +52,9 @@ class StateWrites:
         self._metrics: dict[int, tf.Tensor] = {}
         # By operation, because the analysis visits branches and loops several times.
         self._written: dict[int, tuple[tf.Variable | None, list[TensorValue]]] = {}
-        by_handle = {
-            id(variable.handle): variable for variable in variable_adapter.variables_used_in(graph)
-        }
-        for outer, inner in graph.captures:
-            if (variable := by_handle.get(id(outer))) is not None:
-                self._add(inner, variable)
+        used = variable_adapter.variables_used_in(graph)
+        for handle, variable in variable_adapter.captured_by(graph, used):
+            self._add(handle, variable)
 
     def _add(self, handle: tf.Tensor, variable: tf.Variable) -> None:
         if variables.is_random_state(variable):

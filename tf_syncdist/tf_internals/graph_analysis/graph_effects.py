@@ -36,10 +36,7 @@ def count_writes(function: Any) -> Counter[int]:
 
 def handles_of(graph: tf.Graph, variables: Iterable[tf.Variable]) -> dict[int, tf.Variable]:
     """Returns the graph's tensors, by their identity, through which it reaches variables."""
-    by_handle = {id(c.handle): v for v in variables for c in variable_adapter.components(v)}
-    return {
-        id(inner): by_handle[id(outer)] for outer, inner in graph.captures if id(outer) in by_handle
-    }
+    return {id(handle): v for handle, v in variable_adapter.captured_by(graph, variables)}
 
 
 def first_used(graph: tf.Graph, begin: int, variables: Iterable[tf.Variable]) -> str:

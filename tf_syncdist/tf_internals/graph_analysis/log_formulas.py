@@ -39,12 +39,7 @@ def flattened(logs: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
 
 def sources_of(logs: Any, graph: tf.Graph, variables: Sequence[tf.Variable]) -> LogSources:
     """Classifies the `logs` that a step traced in `graph` returns; `variables` are the metrics'."""
-    by_handle = {id(copy.handle): v for v in variables for copy in variable_adapter.components(v)}
-    handles = {
-        inner.name: by_handle[id(outer)]
-        for outer, inner in graph.captures
-        if id(outer) in by_handle
-    }
+    handles = {handle.name: v for handle, v in variable_adapter.captured_by(graph, variables)}
     formulas, of_batch, mixed = {}, set(), set()
     for key, value in flattened(logs if isinstance(logs, Mapping) else {}):
         if not tf.is_symbolic_tensor(value):
