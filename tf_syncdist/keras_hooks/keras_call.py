@@ -105,14 +105,9 @@ def is_local() -> bool:
     return call is not None and not call.trains
 
 
-@contextlib.contextmanager
-def in_progress(call: KerasCall) -> Iterator[None]:
+def in_progress(call: KerasCall) -> contextlib.AbstractContextManager:
     """Returns a context that records `call` as the running Keras call, which `current` returns."""
-    token = _current.set(call)
-    try:
-        yield
-    finally:
-        _current.reset(token)
+    return _current.set(call)
 
 
 def has_custom_step(model: keras.Model) -> bool:

@@ -87,16 +87,12 @@ def call_method(method: str, original: Callable, model: Any, /, *args: Any, **kw
         model.built = True
     call = KerasCall(method, model, bound.arguments)
     call.check_input()
-    token = _in_wrapper.set(call)
-    try:
-        with keras_call.in_progress(call), hooks.around(call):
-            if method != "train_on_batch" or is_legacy:
-                return _pass_on(original, bound, 1 + len(args))
-            wants_dict, bound.arguments["return_dict"] = bound.arguments.get("return_dict"), True
-            logs = hooks.batch_logs(model, _pass_on(original, bound, 1 + len(args)))
-            return logs if wants_dict else getattr(model, layer_adapter.LOGS_IN_ORDER)(logs)
-    finally:
-        _in_wrapper.reset(token)
+    with _in_wrapper.set(call), keras_call.in_progress(call), hooks.around(call):
+        if method != "train_on_batch" or is_legacy:
+            return _pass_on(original, bound, 1 + len(args))
+        wants_dict, bound.arguments["return_dict"] = bound.arguments.get("return_dict"), True
+        logs = hooks.batch_logs(model, _pass_on(original, bound, 1 + len(args)))
+        return logs if wants_dict else getattr(model, layer_adapter.LOGS_IN_ORDER)(logs)
 
 
 # Programs call some methods for each batch.
