@@ -5,6 +5,7 @@ or it would count fewer steps and `fit` calls than its peers.
 """
 
 import inspect
+import traceback
 from collections.abc import Sequence
 from typing import Any
 
@@ -24,10 +25,7 @@ def name_of(callback: keras.callbacks.Callback) -> str:
 
 def on_stack(callbacks: Sequence[keras.callbacks.Callback]) -> set[str]:
     """Returns the names of the callbacks whose `on_epoch_end` may be running on this thread."""
-    running, frame = set(), inspect.currentframe()
-    while frame is not None:
-        running.add(frame.f_code)
-        frame = frame.f_back
+    running = {frame.f_code for frame, _ in traceback.walk_stack(inspect.currentframe())}
     return {name_of(one) for one in callbacks if _code_of(one) in running} or {_OPAQUE}
 
 
