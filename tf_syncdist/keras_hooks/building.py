@@ -14,12 +14,12 @@ import keras
 import tensorflow as tf
 
 from tf_syncdist.data.batches.rows import static_size
-from tf_syncdist.keras_hooks.keras_call import has_custom_step
 from tf_syncdist.loss_weighting import planning
 from tf_syncdist.loss_weighting.probe import StepProbe
 from tf_syncdist.step.step_tracing import StepTracer
 from tf_syncdist.tf_internals import layer_adapter, optimizer_adapter
 from tf_syncdist.tf_internals.variables import optimizers_of
+from tf_syncdist.worker.evaluation.metric_states import overrides
 
 # The kinds of step ("train", "test") for which each model was built since its last `compile`. A
 # part that the step does not use stays unbuilt, and must not cause a trace in every call.
@@ -79,7 +79,8 @@ def _needs_trace(model: keras.Model, kind: str) -> bool:
         return False
     # Only a trace shows which variables a custom step trains. It may even create some of them.
     optimizers = optimizers_of(model).values()
-    unknown = [each for each in optimizers if each is not model.optimizer or has_custom_step(model)]
+    has_custom_step = overrides(model, "train_step")
+    unknown = [each for each in optimizers if each is not model.optimizer or has_custom_step]
     needs_optimizers = kind == "train" and not all(each.built for each in unknown)
     return needs_optimizers or layer_adapter.has_unbuilt_losses_or_metrics(model)
 

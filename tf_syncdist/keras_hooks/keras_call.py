@@ -10,12 +10,11 @@ import dataclasses
 from collections.abc import Callable, Iterator
 from typing import Any
 
-import keras
-
 from tf_syncdist.data.batches.rows import Part, shapes_in
 from tf_syncdist.data.call_input import CallInput
 from tf_syncdist.tf_internals import input_adapter, variable_adapter
 from tf_syncdist.tf_internals.replacing import replaced_here
+from tf_syncdist.worker.evaluation.metric_states import overrides
 
 TRAINING_METHODS = ("fit", "train_on_batch")
 
@@ -79,7 +78,7 @@ class KerasCall(CallInput):
     @property
     def is_standard(self) -> bool:
         """Whether the model trains with Keras' own `train_step`."""
-        return self.trains and not has_custom_step(self.model)
+        return self.trains and not overrides(self.model, "train_step")
 
 
 def _num_examples(shapes: list[tuple]) -> int:
@@ -108,8 +107,3 @@ def is_local() -> bool:
 def in_progress(call: KerasCall) -> contextlib.AbstractContextManager:
     """Returns a context that records `call` as the running Keras call, which `current` returns."""
     return _current.set(call)
-
-
-def has_custom_step(model: keras.Model) -> bool:
-    """Returns whether a model's class or the program has replaced Keras' own `train_step`."""
-    return type(model).train_step is not keras.Model.train_step or "train_step" in vars(model)
