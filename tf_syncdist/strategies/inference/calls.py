@@ -13,7 +13,6 @@ from tf_syncdist.strategies.inference.prediction import DividedPrediction
 from tf_syncdist.worker.evaluation import metric_states
 from tf_syncdist.worker.evaluation.shard_exchange import SHARDS, ShardExchange
 from tf_syncdist.worker.evaluation.validation import has_batch_hooks
-from tf_syncdist.worker.membership import say
 
 
 class Inference:
@@ -23,7 +22,6 @@ class Inference:
         self._hooks, self._worker = hooks, hooks.worker
         # Calls are counted since the last training step, so a worker that rejoins counts alike.
         self._step = self._calls = 0
-        self._explained: set[tuple[str, str]] = set()
 
     def call(self, method: str, model: Any, **arguments: Any) -> Any:
         """Runs "evaluate" or "predict" on a model, sharded across workers where possible."""
@@ -89,10 +87,9 @@ class Inference:
             )
 
     def _explain(self, method: str, why: str) -> None:
-        if (method, why) not in self._explained:
-            self._explained.add((method, why))
-            index = self._worker.role.task_index
-            say(f"worker {index} computes all batches of `strategy.{method}`, because {why}")
+        index = self._worker.role.task_index
+        text = f"worker {index} computes all batches of `strategy.{method}`, because {why}"
+        self._worker.say_once(text, is_common=False)
 
 
 def _why_not_divided(method: str, model: Any, callbacks: Any) -> str:
