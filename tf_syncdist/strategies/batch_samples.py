@@ -37,10 +37,6 @@ class BatchSample:
     may_be_short: bool
     has_shared_tensor: bool
 
-    @property
-    def has_labels_of_unknown_shape(self) -> bool:
-        return rows.has_labels_of_unknown_shape(self.own)
-
 
 def describe(call: KerasCall, data: Any, replicas: int) -> BatchSample | None:
     """Describes a dataset of global batches, or one such batch; `None` if it is distributed."""

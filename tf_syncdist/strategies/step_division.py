@@ -122,7 +122,8 @@ class StepDivision:
         tracer, model = self._tracer, call.model
         batch = sample.own if call.first_batch is None else call.first_batch
         building.build_for_step(tracer, model, "train", batch, sample.own_size)
-        has_own_shapes = self._options.divides_source and sample.has_labels_of_unknown_shape
+        divides_source = self._options.divides_source
+        has_own_shapes = divides_source and rows.has_labels_of_unknown_shape(sample.own)
 
         def plan(batch: Any, global_size: int | None) -> planning.StepPlan:
             step, replicas = model.train_step, tracer.replicas_in_update
