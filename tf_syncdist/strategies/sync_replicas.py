@@ -381,10 +381,9 @@ class SyncReplicasStrategy(KerasStrategy):
         super()._on_traced(traced_step)
         of_step = traits_of_step(traced_step, call, self._has_own_data)
         self._worker.traits = self._traits | of_step
-        if self._member is not None:
-            names = {trait.name for trait in self._worker.traits}
-            known = self._worker.session.config.traits
-            self._controller.reports.describe_script(sorted(names.difference(known)))
+        names = {trait.name for trait in self._worker.traits}
+        known = self._worker.session.config.traits
+        self._controller.reports.describe_script(sorted(names.difference(known)))
         self._switched_off.record_step(traced_step)
         self._final_report.record_step(traced_step)
 
