@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 from tf_syncdist.cluster import departures, failed_tasks
 from tf_syncdist.errors import CollectiveError, SyncDistError
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
+from tf_syncdist.tf_internals import overriding
 from tf_syncdist.transport.collectives import result_store, value_trees
 from tf_syncdist.transport.collectives.description import Collective, Yields
 from tf_syncdist.transport.session.session import Session
@@ -83,6 +84,8 @@ class ScriptCollectives:
         warn: Logs a warning.
     """
 
+    _is_in_block = False
+
     def __init__(
         self,
         session: Session,
@@ -93,7 +96,6 @@ class ScriptCollectives:
         self._session, self._count_steps = session, count_steps
         self._prepare, self._warn = prepare, warn
         self._worker = session.config.worker
-        self._is_in_block = False
         # Whether `broadcast` or `all_gather` has been called in the current section.
         self.has_received_values = False
         config = session.config
@@ -155,7 +157,7 @@ class ScriptCollectives:
             # The chief was lost, so the lowest remaining worker goes first.
             own = own._replace(is_chief=self._worker == min(entries))
         try:
-            with self._in_block():
+            with overriding.changed(self, {"_is_in_block": True}):
                 yield
         except Exception as error:
             if own.is_chief:
@@ -166,14 +168,6 @@ class ScriptCollectives:
             # A restarted chief also replays the attempt that its previous process has missed.
             if not entries or any(entry.is_chief for entry in entries.values()):
                 break
-
-    @contextlib.contextmanager
-    def _in_block(self) -> Iterator[None]:
-        self._is_in_block = True
-        try:
-            yield
-        finally:
-            self._is_in_block = False
 
     def _entry(self, method: str, caller: str) -> _Entry:
         if self._is_in_block:
