@@ -243,8 +243,16 @@ class Credentials:
 
     def _read(self, name: str) -> bytes | None:
         path = getattr(self, name)
-        hint = f" ({_VARIABLES[name]} may have set it)"
-        return _read(path, "a PEM file", f"{name}=", hint) if path else None
+        if not path:
+            return None
+        try:
+            with open(path, "rb") as file:
+                return file.read()
+        except OSError as e:
+            raise CredentialsError(
+                f"Expected a PEM file. Received: {name}={path!r} ({e.strerror}). Check the path "
+                f"({_VARIABLES[name]} may have set it) and the file's permissions."
+            ) from e
 
     def _context(self, protocol: int) -> ssl.SSLContext:
         """Loads the files, about which gRPC would only refuse every connection."""
@@ -268,17 +276,6 @@ class Credentials:
 
 NO_CREDENTIALS = Credentials()
 """Neither TLS nor a token, for the same user on the same machine only."""
-
-
-def _read(path: str, expected: str, name: str, hint: str) -> bytes:
-    try:
-        with open(path, "rb") as file:
-            return file.read()
-    except OSError as e:
-        raise CredentialsError(
-            f"Expected {expected}. Received: {name}{path!r} ({e.strerror}). Check the path{hint} "
-            "and the file's permissions."
-        ) from e
 
 
 def objection(pem: bytes, *, serves: bool, connects: bool) -> tuple[str, str] | None:
