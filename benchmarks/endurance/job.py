@@ -18,6 +18,7 @@ from tf_syncdist.cluster import service_process
 from tf_syncdist.cluster.roles import Standby
 from tf_syncdist.cutoff.policies.registry import serialize
 from tf_syncdist.propagation.policies import FifoPropagation, cutter
+from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.step.runtime.controller import RunController
 from tf_syncdist.transport.session.session import Session, SessionConfig
 from tf_syncdist.transport.wire.credentials import Credentials
@@ -137,7 +138,9 @@ class EnduranceJob:
                 controller.answer_state_requests()
                 time.sleep(_POLL_SECONDS)
             if controller.run % _EPOCH_STEPS == 0:
-                session.begin_epoch(0, controller.run // _EPOCH_STEPS, controller.run)
+                session.ends.report_epoch(
+                    pb.EpochBegun(fit=0, epoch=controller.run // _EPOCH_STEPS, step=controller.run)
+                )
             train_step(controller, model, gradient)
             self.coordinators[worker] = session.first.terms.standby
             self.steps[worker] = controller.run

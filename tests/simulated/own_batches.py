@@ -7,6 +7,7 @@ import random
 import sys
 
 from tf_syncdist.data.sources.step_sizes import StepSizes
+from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
 from .faults import KINDS
 from .job import Job, Settings
@@ -24,7 +25,9 @@ class _Reader:
 
     def _begin_epoch(self, epoch):
         self.epoch = epoch
-        self._session.begin_epoch(0, epoch, self._controller.run)
+        self._session.ends.report_epoch(
+            pb.EpochBegun(fit=0, epoch=epoch, step=self._controller.run)
+        )
         self.sizes.begin_epoch(epoch, 0)
 
     def _look_ahead(self, count):

@@ -10,6 +10,7 @@ import numpy as np
 from tf_syncdist.data.batch_chooser import BatchChooser, Choice
 from tf_syncdist.propagation.policies import FifoPropagation, cutter
 from tf_syncdist.propagation.slices import TensorSpec
+from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.step.elastic.elastic_controller import ElasticController
 from tf_syncdist.step.runtime.controller import RunController
 from tf_syncdist.step.runtime.step_machine import Mode
@@ -115,7 +116,9 @@ class Program:
                 controller.input.begin_input(controller.run)
                 self._pass, self._index, self._has_found_end = reader.begin_pass(), 0, False
                 self._left = length(self._pass)
-                self._session.begin_epoch(0, controller.run, controller.run)
+                self._session.ends.report_epoch(
+                    pb.EpochBegun(fit=0, epoch=controller.run, step=controller.run)
+                )
             choice = reader.choose(self._pass, self._index)
             self._index += 1
             if choice is Choice.REPEAT:

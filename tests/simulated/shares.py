@@ -9,6 +9,7 @@ import sys
 import numpy as np
 
 from tf_syncdist.data.sources.step_sizes import StepSizes
+from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.strategies.replica_input.share_agreement import agree_on_shares
 from tf_syncdist.strategies.replica_input.share_choice import (
     Occasion,
@@ -37,7 +38,7 @@ class _Reader:
     def _begin_epoch(self, epoch):
         session, controller = self._session, self._controller
         self.epoch = epoch
-        session.begin_epoch(0, epoch, controller.run)
+        session.ends.report_epoch(pb.EpochBegun(fit=0, epoch=epoch, step=controller.run))
         controller.deferred.settle()
         status = WorkerStatus(self._job.batch_seconds(self._worker), controller.step.is_in_last_sum)
 

@@ -92,9 +92,6 @@ class EndsClient(SessionPart):
         with self._changed:
             link.say("completed", is_recorded, fit_completed=pb.FitCompleted(fit=fit, step=step))
 
-    def begin_epoch(self, fit: int, epoch: int, step: int) -> None:
-        self.report_epoch(pb.EpochBegun(fit=fit, epoch=epoch, step=step))
-
     def report_epoch(self, begun: pb.EpochBegun) -> None:
         """Reports the start of an epoch, so that rejoining workers know where to resume."""
         link = self._link

@@ -98,7 +98,6 @@ class Session(Reconnecting):
         self.begin_run, self.compute = exchanges.begin_run, exchanges.compute
         self.exchanges_of, self.wait_over = exchanges.exchanges_of, exchanges.wait_over
         self.wait_results = exchanges.wait_results
-        self.begin_epoch = ends.begin_epoch
         self.begin_pass, self.enter_pass = ends.begin_pass, ends.enter_pass
         self.enter_step, self.wait_without_input = ends.enter_step, ends.wait_without_input
         self._connect()
