@@ -9,7 +9,7 @@ import pytest
 from tf_syncdist.errors import ModelMismatchError, WaitTimeoutError
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.step.runtime.step_machine import Mode
-from tf_syncdist.transport.session.session import GivenVariables
+from tf_syncdist.transport.session.state_transfer import GivenVariables
 
 Serve = Callable[..., object]
 

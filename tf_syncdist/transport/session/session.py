@@ -18,7 +18,7 @@ from tf_syncdist.transport.connection.config import SessionConfig
 from tf_syncdist.transport.connection.link_speeds import behind_thin_links
 from tf_syncdist.transport.connection.reachability import MAY_HAVE_FINISHED
 from tf_syncdist.transport.session.agreements import EndsClient
-from tf_syncdist.transport.session.center import CenterClient, Mixed
+from tf_syncdist.transport.session.center import CenterClient
 from tf_syncdist.transport.session.collectives import Collectives
 from tf_syncdist.transport.session.commits import CommitsClient
 from tf_syncdist.transport.session.contributions import ContributionSender
@@ -31,9 +31,9 @@ from tf_syncdist.transport.session.reconnection import Reconnecting
 from tf_syncdist.transport.session.result_transfer import ResultTransfer
 from tf_syncdist.transport.session.scatter import Scatter
 from tf_syncdist.transport.session.shard_link import ShardLink
-from tf_syncdist.transport.session.state_transfer import GivenVariables, StateTransfer
+from tf_syncdist.transport.session.state_transfer import StateTransfer
 
-__all__ = ["GivenVariables", "Mixed", "Session", "SessionConfig"]
+__all__ = ["Session", "SessionConfig"]
 
 # A worker sends heartbeats to machines without a shard only if they are among the first so many.
 _MAX_WATCHED = 16
