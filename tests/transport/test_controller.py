@@ -2,14 +2,18 @@
 
 import functools
 import threading
+import types
 from collections.abc import Callable
 
+import numpy as np
 import pytest
 
 from tf_syncdist.errors import ModelMismatchError, WaitTimeoutError
+from tf_syncdist.propagation.slices import TensorSpec
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.step.runtime.step_machine import Mode
 from tf_syncdist.transport.session.state_transfer import GivenVariables
+from tf_syncdist.worker.membership import Interrupted
 
 Serve = Callable[..., object]
 
@@ -48,6 +52,21 @@ def test_workers_with_other_variables_stop_before_their_first_run(serve: Serve) 
     errors = service.together(*(functools.partial(begin, w) for w in workers))
     assert errors[0] == errors[1]
     assert [w.controller.run for w in workers] == [0, 0]
+
+
+def test_an_interruption_of_a_deferred_update_keeps_its_type(serve: Serve) -> None:
+    service = serve(2)
+    workers = service.workers()
+    together(service, workers, "do_run")
+    controller, site = workers[0].controller, workers[0].site()
+    site.deferral = types.SimpleNamespace(variables=set())
+    controller.begin(site)
+    plan = controller.all_reduces.plans.of([TensorSpec("float32", (1,))])
+    controller.all_reduces.offer_last(plan, 0, [np.zeros(()), np.zeros(()), np.ones(1, "f4")])
+    controller.finish(site, [])
+    workers[0].session.cancel(Interrupted("SIGINT"))
+    with pytest.raises(Interrupted), controller.up_to_date():
+        pytest.fail("the update lacks the other worker's gradient")
 
 
 def test_the_first_error_stays_the_error(serve: Serve) -> None:

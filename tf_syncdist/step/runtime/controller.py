@@ -4,7 +4,7 @@ import contextlib
 import threading
 import time
 import weakref
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 
 import numpy as np
 
@@ -176,15 +176,15 @@ class RunController:
         finally:
             self.handle(machine.Retryable(False))
 
-    @contextlib.contextmanager
-    def up_to_date(self) -> Iterator[VariableStore]:
+    def up_to_date(self) -> contextlib.AbstractContextManager[VariableStore]:
         """Returns a context in which all completed steps are applied and reported.
 
         Code needs it to read variables without their hooks, and to name the current step in a
-        collective. Entering may restore a peer's state, so compute a contribution only inside.
+        collective. The call may restore a peer's state, so compute a contribution only inside.
         """
+        # A generator would turn an interruption, which is a `StopIteration`, into another error.
         self.deferred.settle()
-        yield self._store
+        return contextlib.nullcontext(self._store)
 
     def abort(self) -> None:
         """Drops the step in progress and any deferred update, because a `fit` has failed."""

@@ -6,7 +6,7 @@ The graph calls it; it knows no TensorFlow.
 import contextlib
 import dataclasses
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -88,10 +88,9 @@ class NonblockingSteps:
 
     # Called from outside of runs.
 
-    @contextlib.contextmanager
-    def up_to_date(self) -> Iterator[None]:
+    def up_to_date(self) -> contextlib.AbstractContextManager:
         self.refresh_if_trained()
-        yield
+        return contextlib.nullcontext()
 
     def refresh_if_trained(self) -> None:
         """Lets everything outside of training see what all workers have come to."""
