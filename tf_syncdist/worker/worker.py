@@ -267,7 +267,9 @@ class Worker:
         if has_results:
             self._duty.end_section(self.controller.run)
         is_chief = self.role.task_index == 0 or (self.is_chief and self._duty.is_fulfilled)
-        is_cut_short = self.has_rounds and self.controller.step.lag.is_cut_short
+        # The strategy's constructor may have failed before it has created the controller.
+        has_steps = isinstance(self.lifecycle, SyncLifecycle)
+        is_cut_short = has_steps and self.controller.step.lag.is_cut_short
         return ScriptEnd(is_chief, self._ending(), has_results, self._exited_fit(), is_cut_short)
 
     def _exited_fit(self) -> int:
