@@ -107,11 +107,12 @@ def test_pages_are_found_by_their_paths(serve: Serve) -> None:
 def test_with_a_token_only_the_probe_answers_a_stranger(serve: Serve, refusals: Refusals) -> None:
     server = serve(Credentials(token="geheim:ß"))
     assert get(server, "/healthz") == (200, "ok\n")
-    for headers in ({}, {"Authorization": "Bearer geheim"}, {"Authorization": "Basic %"}):
+    wrong = ("Bearer geheim", "Basic %", "Basic é")
+    for headers in ({}, *({"Authorization": text} for text in wrong)):
         status, text = get(server, "/", headers=headers)
         assert status == 401 and "token" in text
     assert get(server, "/nowhere")[0] == 401
-    assert refusals.counts() == {status_server.NO_TOKEN: 4}
+    assert refusals.counts() == {status_server.NO_TOKEN: 5}
     login = base64.b64encode("anybody:geheim:ß".encode()).decode()
     assert get(server, "/", headers={"Authorization": f"Basic {login}"}) == (200, "the job")
     bearer = "Bearer geheim:ß".encode()

@@ -1,7 +1,6 @@
 """A read-only HTTP server for the status page, with limits on request count, size and time."""
 
 import base64
-import binascii
 import hmac
 import http.client
 import http.server
@@ -277,5 +276,5 @@ def _shown_token(authorization: str) -> bytes:
         return b""
     try:
         return base64.b64decode(value, validate=True).partition(b":")[2]
-    except binascii.Error:
+    except ValueError:
         return b""
