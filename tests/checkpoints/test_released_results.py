@@ -3,7 +3,7 @@
 `released/5cffa066` is the working directory of programs/released_folds.py, which ran with that
 commit on PYTHONPATH and with INTERRUPT=1. `released/7a305c9f` stems likewise from
 programs/released_stages.py, `released/66acf5f9` from programs/released_gather.py, and
-`released/695d19d3` from programs/released_subclassed.py.
+`released/695d19d3`, `75b95427`, `45f04fc7` and `e1c09790` from programs/released_subclassed.py.
 """
 
 import json
@@ -95,6 +95,15 @@ def test_format_4_restores_an_unseeded_subclassed_model_and_its_callbacks(tmp_pa
     assert "epochs [0, 1]" in log, log
     # The checkpoint lacks the attributes, so `on_train_begin` still sees the restored optimizer.
     assert "from step 9: epochs [3]" in log and "see only the remaining epochs: Counter" in log, log
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("commit", ["75b95427", "45f04fc7", "e1c09790"])
+def test_the_first_files_of_formats_3_to_5_resume(commit, tmp_path):
+    shutil.copytree(HERE / "released" / commit, tmp_path, dirs_exist_ok=True)
+    log = run(tmp_path, program="released_subclassed.py")
+    assert log.count(RESTORED) == 1 and "resuming in epoch 4" in log and "outdated" not in log, log
+    assert not (tmp_path / "backups").exists()
 
 
 def test_a_saved_model_loads_although_a_layer_names_a_moved_module():
