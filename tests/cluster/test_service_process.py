@@ -403,4 +403,4 @@ def test_flags_of_the_service_beat_the_environment(
     (line,) = refusal()
     assert "tls_cert='/none'" in line and "TF_SYNCDIST_TLS_CERT" in line and SECRET not in line
     (line,) = refusal(f"--token_file={tmp_path / 'none'}")
-    assert "Expected a file with the job's token" in line
+    assert "--token_file must name a file with the job's token" in line and "cannot be read" in line

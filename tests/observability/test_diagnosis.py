@@ -1,7 +1,6 @@
 """Accidents and fixed costs are no findings, but recurring pauses and slow input are."""
 
 import time
-import types
 
 import numpy as np
 import pytest
@@ -10,6 +9,7 @@ from tf_syncdist.observability.diagnosis import MeasuredUpdates, diagnose_worker
 from tf_syncdist.observability.reports import Report, WorkerReport, notable_input_share
 from tf_syncdist.simulation.speed_verdict import learned_cutoff_gain
 from tf_syncdist.step.runtime.input_passes import InputTimes
+from tf_syncdist.step.runtime.step_reports import StepReports
 
 
 def stalled(stalls, speeds=1.0, seconds=5.0):
@@ -36,8 +36,8 @@ def test_a_slightly_slow_worker_is_not_said_to_pause():
 
 
 def input_times():
-    totals = types.SimpleNamespace(input_seconds=0.0, step_seconds=0.0, elapsed_seconds=0.0)
-    return InputTimes(totals), totals
+    reports = StepReports()
+    return InputTimes(reports), reports
 
 
 @pytest.mark.parametrize(
@@ -50,13 +50,14 @@ def input_times():
     ],
 )
 def test_the_report_mentions_only_slow_input(epochs, first_read, read, is_slow):
-    times, totals = input_times()
+    times, reports = input_times()
     for _ in range(epochs):
         times.pause()
         for seconds in [first_read] + [read] * 9:
             times.waited(seconds)
             times.begin_run()
             times.end_run()
+    totals = reports.missed(0)
     worker = WorkerReport(0, 1, 0, 0, 0, 0, 0.0, 0, totals.step_seconds, totals.input_seconds)
     assert (
         ("waited for input" in str(Report(1, (worker,))))
@@ -67,10 +68,10 @@ def test_the_report_mentions_only_slow_input(epochs, first_read, read, is_slow):
 
 @pytest.mark.parametrize("update_seconds", [0.0, 60.0])
 def test_the_time_between_steps_is_input_unless_it_is_an_update(update_seconds):
-    times, totals = input_times()
+    times, reports = input_times()
     for _ in range(2):
         times.begin_run()
         times.end_run()
         times.add_update(update_seconds)
         time.sleep(0.01)
-    assert bool(totals.input_seconds) != bool(update_seconds)
+    assert bool(reports.missed(0).input_seconds) != bool(update_seconds)

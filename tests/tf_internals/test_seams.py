@@ -63,7 +63,8 @@ def test_threads_without_work_sleep_where_workers_share_a_machine(tmp_path: Path
         "graph_adapter.let_threads_sleep()\n"
         "assert int(tf.constant(1) + 1) == 2\n"
         "graph_adapter.let_threads_sleep()\n"
-        "print('spins:', not adapter._context().config.experimental.disable_thread_spinning)\n"
+        "config = graph_adapter.eager_context().config\n"
+        "print('spins:', not config.experimental.disable_thread_spinning)\n"
     )
     assert fork_server().start([str(program)], {}, tmp_path, log).wait(240) == 0
     assert log.read_text().strip().endswith("spins: False")

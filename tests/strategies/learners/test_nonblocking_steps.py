@@ -118,7 +118,7 @@ def test_the_program_may_look_on_other_threads_while_it_trains(worker: Worker) -
         try:
             while not stop.is_set():
                 worker.runs.refresh()
-                worker.runs.settle()
+                worker.runs.refresh_if_trained()
                 worker.runs.mixing_report()
         except BaseException as e:  # noqa: BLE001 - the test tells
             errors.append(e)
@@ -163,9 +163,9 @@ def test_who_looks_during_a_run_says_so(worker: Worker) -> None:
     assert worker.others.in_run
     worker.runs.finish()
     # What the run has come to was not seen yet.
-    worker.runs.settle()
+    worker.runs.refresh_if_trained()
     assert not worker.others.in_run and worker.others.looks == 2
-    worker.runs.settle()
+    worker.runs.refresh_if_trained()
     assert worker.others.looks == 2
 
 
