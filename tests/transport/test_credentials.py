@@ -258,3 +258,11 @@ def test_nothing_is_exposed_unless_it_is_typed() -> None:
             with credentials.channel(address) as channel:
                 call = channel.unary_unary(messages.REPORT)
                 assert call(b"", timeout=10, metadata=credentials.metadata) == b""
+
+
+@pytest.mark.parametrize("text", ["\ufeffsecret", "secret\r", "\ufeffsecret\r\n"])
+def test_a_token_is_the_same_however_its_file_was_read(text):
+    assert Credentials(token=text).metadata == Credentials(token="secret").metadata
+    assert Credentials(token=text).is_token(b"secret")
+    with pytest.raises(CredentialsError, match="more than white space"):
+        Credentials(token=text.replace("secret", "")).is_token(b"")

@@ -205,7 +205,13 @@ class Credentials:
         return b"%d:%s" % (user, binascii.hexlify(signature))
 
     def _token(self) -> bytes:
-        token = self.token.encode(errors="surrogateescape")
+        # A shell's `$(cat token)` keeps the file's byte-order mark and carriage return.
+        token = self.token.removeprefix("\ufeff").encode(errors="surrogateescape").strip()
+        if self.token and not token:
+            raise CredentialsError(
+                f"A token must contain more than white space. Received: token={self.token!r}. "
+                "Check the file from which it was read."
+            )
         if len(token) > _MOST_TOKEN_BYTES:
             raise CredentialsError(
                 f"Expected a token of at most {_MOST_TOKEN_BYTES} bytes. Received: {len(token)} "
