@@ -1,10 +1,14 @@
 """Scripted jobs in which callbacks stop a `fit` or raise."""
 
+import functools
 from collections.abc import Callable
 
 import pytest
 
-from .fits import STEPS, CallbackError, FitHost, FitJob
+from tf_syncdist.keras_hooks.shared_files import SharedFiles
+from tf_syncdist.worker.fit_lifecycle import StartKind
+
+from .fits import FITS, STEPS, CallbackError, FitHost, FitJob, FitProgram
 from .job import Settings
 
 Callback = Callable[[FitHost, int, int], None]
@@ -111,3 +115,30 @@ def test_a_worker_is_restarted_around_a_failed_fit(settings: Settings, when: tup
         fault = once_at(*when, worker=3, act=FitHost.kill_worker)
         found = outcomes(seed, settings, fault, raise_at(1, 9, workers=range(1, 2)))
         assert [steps[2] for steps in found] == [STEPS] * 4, seed
+
+
+class JudgingProgram(FitProgram):
+    """Asks for the leader's verdict on each `fit`. Its own verdict would be its index."""
+
+    def __init__(self, verdicts, session, *args):
+        super().__init__(session, *args)
+        self._verdicts, self._files = verdicts, SharedFiles(session, waits=True)
+
+    def reach(self, transition):
+        fit, own = self.lifecycle.current, (self._session.config.worker,)
+        if transition == "begun" and fit.start.kind is not StartKind.COMPLETED:
+            verdict = self._files.verdict_of_leader(fit, lambda: own)
+            self._verdicts.append((fit.number, fit.start.is_late, tuple(verdict)))
+
+
+@pytest.mark.parametrize("victim", [0, 3])
+@pytest.mark.parametrize("fails_over", [False, True])
+def test_a_restarted_worker_gets_the_verdict_of_the_leader(settings, victim, fails_over):
+    faults = [once_at(1, 2, worker=victim, act=FitHost.kill_worker)]
+    faults += [once_at(1, 1, worker=1, act=kill_first_service)] * fails_over
+    for seed in _SEEDS:
+        job, verdicts = FitJob(seed, settings, lambda *at: [fault(*at) for fault in faults]), []
+        job.program_type = functools.partial(JudgingProgram, verdicts)
+        assert not job.run().wrong, seed
+        assert any(is_late for _, is_late, _ in verdicts), seed
+        assert len({(fit, verdict) for fit, _, verdict in verdicts}) == FITS, (seed, verdicts)
