@@ -37,8 +37,8 @@ register_function = private(
 )
 op_definition = private("tensorflow.python.framework.op_def_registry", "get")
 
-# The Python functions that graphs call. `tf.numpy_function` makes each result an array anew, for
-# which it parses NumPy's version number: 40 us for each gradient of each step. Only functions of
+# The Python functions that graphs call. `tf.numpy_function` converts each result again, and parses
+# NumPy's version number to do so: 40 us for each gradient of each step. Only functions of
 # the class that tf.py_function uses are called as they are.
 _SCRIPTS = "tensorflow.python.ops.script_ops"
 _FUNCTIONS = private(_SCRIPTS, "_py_funcs")
@@ -95,7 +95,7 @@ FallbackException = private("tensorflow.python.eager.core", "_FallbackException"
 EAGER_EXECUTION = private("tensorflow.python.eager", "execute")
 seam(EAGER_EXECUTION, "execute")
 
-# A gradient that another tape records is a part of what is learnt. Tapes tell nobody.
+# A gradient that an outer tape records affects training, and no public function reports that.
 _is_recorded = private("tensorflow.python.eager.record", "could_possibly_record")
 _IS_RECORDING = seam(tf.GradientTape(), "_recording")
 

@@ -25,7 +25,7 @@ model_supports_jit = private("keras.src.trainers.trainer", "model_supports_jit")
 # The local function through which Keras passes each batch to a model's step.
 STEP_FUNCTION = "one_step_on_data"
 
-# Whether Keras only wants to know shapes; it reads variables in a graph that nobody executes.
+# Whether Keras is only inferring shapes. It then reads variables in a graph that never runs.
 in_symbolic_scope = private("keras.src.backend.common.symbolic_scope", "in_symbolic_scope")
 
 # Keras attaches masks, and the logits of probabilities, to tensors. It has no public way to read

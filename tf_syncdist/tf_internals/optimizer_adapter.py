@@ -8,7 +8,7 @@ import tensorflow as tf
 
 from tf_syncdist.tf_internals.early_adapter import private
 from tf_syncdist.tf_internals.private_names import seam
-from tf_syncdist.tf_internals.variable_adapter import make_anew
+from tf_syncdist.tf_internals.variable_adapter import recreate_in_scope
 
 # Keras' optimizers say in no public way that they are about to update variables, or that they ask
 # whether gradients are finite; the names of the methods that they hand to tf.distribute do.
@@ -34,10 +34,10 @@ def strategy_of(optimizer: object) -> tf.distribute.Strategy:
 
 
 def move_optimizer(optimizer: object, variables: Sequence[keras.Variable]) -> None:
-    """Lets an optimizer belong to the current strategy, with some of its variables made anew."""
+    """Moves an optimizer to the current strategy, and recreates the given variables there."""
     setattr(optimizer, seam(optimizer, "_distribution_strategy"), tf.distribute.get_strategy())
     for variable in variables:
-        make_anew(variable)
+        recreate_in_scope(variable)
 
 
 def _inner(optimizer: Any) -> Any:

@@ -70,8 +70,8 @@ def per_replica(values: Sequence[Any]) -> Any:
     return _regroup(tuple(values), always_wrap=True)
 
 
-def make_anew(variable: keras.Variable) -> None:
-    """Lets a Keras variable, made once by Keras, stand for a new one of the current strategy."""
+def recreate_in_scope(variable: keras.Variable) -> None:
+    """Replaces the storage of a Keras variable by an equal variable of the current strategy."""
     private(variable, "_initialize")(variable.numpy())
 
 

@@ -69,7 +69,7 @@ class Membership:
     """A worker's connection to its job, with the aggregator that it may have to start.
 
     Attributes:
-        leaving: Knows what has become of the peers, after `close`.
+        leaving: After `close`, it says whether the chief has survived and whether a peer failed.
         on_error: Called with the exception that ends the script, before this worker leaves.
         failure: The exception with which the latest training call has ended, if it has failed.
     """

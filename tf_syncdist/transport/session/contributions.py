@@ -61,23 +61,25 @@ class ContributionSender(SessionPart):
                 header.plan.CopyFrom(self._cutoff_plan)
             if not (part.shard or part.index):
                 header.lineage = self._exchanges.lineage
-            anew = self.slice_message(header, part, flat)
+            with_values = self.slice_message(header, part, flat)
             shard = self._link.shards[part.shard]
-            there = shard.memory or self._link.neighbours
-            can_lie = flat and not part.row_elements
-            said = there.offer(header, part, plan, flat) if can_lie else None
+            memory = shard.memory or self._link.neighbours
+            can_share = flat and not part.row_elements
+            reference = memory.offer(header, part, plan, flat) if can_share else None
             with self._changed:
                 if self._exchanges.is_gone(run):
-                    # What it has computed there is nothing to the others.
+                    # The job has discarded this round, so it would ignore the slice.
                     return
-                shard.last.offered.append(anew)
-                # On a new stream nothing is known of the memory of the one before.
-                is_known = there in (shard.memory, self._link.neighbours)
-                message = anew._replace(data=said) if said is not None and is_known else anew
+                shard.last.offered.append(with_values)
+                # After a reconnection, the shard cannot read the previous stream's shared memory.
+                is_mapped = memory in (shard.memory, self._link.neighbours)
+                message = with_values
+                if reference is not None and is_mapped:
+                    message = with_values._replace(data=reference)
                 self.post_slice(shard, message)
 
     def slice_message(self, header: pb.Contribution, part: Slice, flat: _Flat) -> SliceMessage:
-        """Returns what sends a slice when it is its turn, unless the run is over by then."""
+        """Returns a slice's queued message, which is dropped if its round completes first."""
         make = functools.partial(_contribution, header, part, flat)
         urgency = Urgency(header.step, header.all_reduce, part.priority)
         name = f"slice {part.index} of shard {part.shard}"
@@ -85,7 +87,7 @@ class ContributionSender(SessionPart):
         return SliceMessage(make, urgency, part.nbytes, name, is_over)
 
     def post_slice(self, shard: ShardLink, message: SliceMessage) -> None:
-        """Sends a slice, or says where it is."""
+        """Sends a slice's values, or a reference to them in shared memory."""
         if not self._exchanges.has_priority(message.urgency.priority):
             shard.send_encoded(
                 message if self._shares is None else self._shares.in_turn(shard, message)
@@ -107,7 +109,7 @@ class ContributionSender(SessionPart):
 def _contribution(header: pb.Contribution, part: Slice, flat: _Flat) -> messages.Sent:
     """Returns a message with the values of a slice, which stay where they are.
 
-    Of a table it has some rows or, if that is smaller, the whole of it.
+    A sparse table is sent as rows, unless its dense slice is smaller.
     """
     keep_freed_memory()
     table = flat[part.spans[0].tensor] if flat and part.row_elements else None

@@ -65,7 +65,7 @@ def take_in(model: Any, is_known: Callable[[tf.Variable], bool]) -> None:
                 if isinstance(owner, keras.optimizers.Optimizer):
                     optimizer_adapter.move_optimizer(owner, [variable])
                 else:
-                    variable_adapter.make_anew(variable)
+                    variable_adapter.recreate_in_scope(variable)
         # What was traced before has the old ones.
         model.make_train_function(force=True)
         model.make_test_function(force=True)
