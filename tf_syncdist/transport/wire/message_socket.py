@@ -22,9 +22,11 @@ from tf_syncdist.transport.wire.tls_socket import TlsSocket
 STALL_SECONDS = 60
 # Keepalive probes reveal within seconds that an idle connection drops everything.
 _IDLE_SECONDS, _PROBE_SECONDS, _PROBES = 2, 1, 38
-# While something is on its way there are no probes. A peer that reads nothing counts as gone, too:
-# with sums in order it may have to wait for another worker, and comes again if that takes so long.
-_UNCONFIRMED_SECONDS = 120
+# `TCP_USER_TIMEOUT` overrides the number of probes, so it must state the same limit.
+_DEAD_SECONDS = _IDLE_SECONDS + _PROBES * _PROBE_SECONDS
+# That option also ends a connection whose peer reads nothing, as an aggregator may do while it
+# waits for another worker. So a stream's sender waits longer, and its receiver detects a dead path.
+_UNREAD_SECONDS = 120
 
 # What a worker says first on a socket: the key of its stream, and whether it sends there ("up") or
 # receives.
@@ -55,7 +57,7 @@ class MessageSocket(FrameReader):
     It closes the socket. Every method raises an `OSError` if the connection is broken.
     """
 
-    def __init__(self, connected: socket.socket | TlsSocket) -> None:
+    def __init__(self, connected: socket.socket | TlsSocket, sends_stream: bool = False) -> None:
         super().__init__()
         self._socket = connected
         plain = self._plain = connected.plain if isinstance(connected, TlsSocket) else connected
@@ -69,7 +71,8 @@ class MessageSocket(FrameReader):
         plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _IDLE_SECONDS)
         plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, _PROBE_SECONDS)
         plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, _PROBES)
-        plain.setsockopt(socket.IPPROTO_TCP, TCP_USER_TIMEOUT, 1000 * _UNCONFIRMED_SECONDS)
+        seconds = _UNREAD_SECONDS if sends_stream else _DEAD_SECONDS
+        plain.setsockopt(socket.IPPROTO_TCP, TCP_USER_TIMEOUT, 1000 * seconds)
         patience = struct.pack("ll", STALL_SECONDS, 0)
         plain.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, patience)
         if isinstance(connected, TlsSocket):
@@ -101,7 +104,7 @@ class MessageSocket(FrameReader):
                 check_server(*plain.getpeername()[:2])
             else:
                 connected = TlsSocket(plain, tls, host)
-            made = cls(connected)
+            made = cls(connected, sends_stream=greeting[KEY_BYTES:].lower() == b"u")
             made.send(greeting)
             return made
         except BaseException:

@@ -152,7 +152,7 @@ class SocketPort:
                     on for key, on in self._served.items() if hmac.compare_digest(greeting, key)
                 ]
             if found:
-                served = MessageSocket(connected)
+                served = MessageSocket(connected, sends_stream=greeting[KEY_BYTES:] == b"D")
             elif not self._let_in(connected, bytes(greeting)):
                 self._refuse(connected, f"a wrong or used key from {peer}")
         except OSError as e:
@@ -172,7 +172,7 @@ class SocketPort:
             on_sockets, come = self._expected[keys[0]]
             if direction in come:
                 return False
-            come[direction] = MessageSocket(connected)
+            come[direction] = MessageSocket(connected, sends_stream=direction == b"d")
             if len(come) < len(DIRECTIONS):
                 return True
             del self._expected[keys[0]]
