@@ -53,6 +53,21 @@ def test_an_unknown_page_lists_the_pages(run: Run) -> None:
     assert "Received: page='../README'" in done.stderr and "troubleshooting" in done.stderr
 
 
+def test_the_api_page_has_signatures_and_docstrings(run: Run) -> None:
+    done = run("docs", "api")
+    assert done.returncode == 0 and ":::" not in done.stdout and "options: {" not in done.stdout
+    for expected in (
+        "\nSyncReplicasStrategy(\n    backup_workers: int | None = None,\n",
+        "\n        timeout_seconds: How long to wait for other workers",
+        "\nis_chief\n\n    ",
+        "\nbarrier(*, timeout_seconds: float | None = None) -> None\n\n    ",
+        "\nResumableLoop.epochs(dataset: tf.data.Dataset, count: int)",
+        "\nBackupError(SyncDistError, ValueError)\n\n    ",
+    ):
+        assert expected in done.stdout
+    assert "BackupAndRestore.on_" not in done.stdout
+
+
 def test_launch_passes_on_arguments_and_the_exit_status(run: Run, tmp_path: Path) -> None:
     (tmp_path / "s.py").write_text("import sys; print(sys.argv[1:]); sys.exit(3)")
     done = run("launch", "--num_workers=1", "s.py", "--version")

@@ -1,12 +1,22 @@
 """Prints a page of the manual, which messages cite as docs/PAGE.md."""
 
+import annotationlib
 import argparse
+import inspect
 import os
+import pkgutil
+import re
 import sys
+import textwrap
 from pathlib import Path
+from typing import Any
 
 # setup.cfg installs the manual here, relative to the installation prefix.
 _INSTALLED = Path("share", "doc", "tf-syncdist")
+
+# A directive of mkdocstrings: the name of an object, and optionally a line of options.
+_DIRECTIVE = re.compile(r"^::: (\S+)(?:\n +options: (.*))?", re.MULTILINE)
+_COLUMNS = 96
 
 
 def find_manual() -> Path | None:
@@ -20,6 +30,41 @@ def find_manual() -> Path | None:
         if os.path.isfile(folder / "cutoffs.md"):
             return folder
     return None
+
+
+def expand(page: str) -> str:
+    """Replaces each directive by the signatures and docstrings that the site shows for it."""
+    return _DIRECTIVE.sub(lambda found: _describe_with_members(*found.groups("")), page)
+
+
+def _describe_with_members(path: str, options: str) -> str:
+    owner = pkgutil.resolve_name(path)
+    if listed := re.search(r"members: (false|\[.*?\])", options):
+        names = re.findall(r"\w+", listed[1].removeprefix("false"))
+    else:
+        names = [name for name, member in vars(owner).items() if _is_documented(owner, member)]
+    parts = [] if "show_root_heading: false" in options else [_describe(owner.__name__, owner)]
+    prefix = f"{owner.__name__}." if parts else ""
+    public = (name for name in names if not name.startswith("_"))
+    return "\n\n".join(parts + [_describe(prefix + name, getattr(owner, name)) for name in public])
+
+
+def _is_documented(owner: Any, member: Any) -> bool:
+    """Returns whether `member` has its own docstring, and is neither a field nor an import."""
+    if inspect.ismodule(owner):
+        return getattr(member, "__module__", None) == owner.__name__
+    return (inspect.isroutine(member) or isinstance(member, property)) and bool(member.__doc__)
+
+
+def _describe(name: str, member: Any) -> str:
+    signature = ""
+    if inspect.isclass(member) and issubclass(member, BaseException):
+        signature = f"({', '.join(base.__name__ for base in member.__bases__)})"
+    elif callable(member):
+        found = inspect.signature(member, annotation_format=annotationlib.Format.STRING)
+        found = found.replace(parameters=[p for p in found.parameters.values() if p.name != "self"])
+        signature = found.format(max_width=_COLUMNS - len(name), quote_annotation_strings=False)
+    return f"{name}{signature}\n\n{textwrap.indent(inspect.getdoc(member) or '', '    ')}"
 
 
 def main() -> None:
@@ -46,8 +91,9 @@ def main() -> None:
             f"the page must be part of the manual. Received: page={page!r}. Choose one of "
             f"{', '.join(names)}."
         )
+    text = (manual / f"{name}.md").read_text(encoding="utf-8")
     # The pages are UTF-8, which the locale's encoding may not cover.
-    sys.stdout.buffer.write((manual / f"{name}.md").read_bytes())
+    sys.stdout.buffer.write(expand(text).encode())
 
 
 if __name__ == "__main__":
