@@ -111,6 +111,7 @@ flags.DEFINE_string(
 flags.DEFINE_integer(
     "seed", 1, "Seed of the weights, the order of the data and the delays.", lower_bound=0
 )
+flags.DEFINE_float("timeout_seconds", 600, "How long a worker waits for the others.", lower_bound=1)
 flags.DEFINE_string("record_trace", None, "File in which to record each worker's step times.")
 flags.DEFINE_string(
     "backup_dir", None, "Directory for the checkpoints of a job that may be preempted."
@@ -252,6 +253,7 @@ def make_strategy() -> Any:
             min_workers=FLAGS.min_workers or 1,
             max_workers=FLAGS.max_workers,
             record_trace=FLAGS.record_trace,
+            timeout_seconds=FLAGS.timeout_seconds,
         )
     if FLAGS.backup_workers:
         raise ValueError(
@@ -260,7 +262,8 @@ def make_strategy() -> Any:
             "two flags."
         )
     if FLAGS.strategy == "model_averaging":
-        return tf_syncdist.ModelAveragingStrategy(parse_learners(FLAGS.learners_per_device or "1"))
+        learners = parse_learners(FLAGS.learners_per_device or "1")
+        return tf_syncdist.ModelAveragingStrategy(learners, timeout_seconds=FLAGS.timeout_seconds)
     if FLAGS.learners_per_device:
         raise ValueError(
             "--learners_per_device: requires --strategy=model_averaging. Received: "
@@ -270,7 +273,7 @@ def make_strategy() -> Any:
         "elastic_averaging": tf_syncdist.ElasticAveragingStrategy,
         "gossip": tf_syncdist.GossipStrategy,
         "async": tf_syncdist.AsyncStrategy,
-    }[FLAGS.strategy]()
+    }[FLAGS.strategy](timeout_seconds=FLAGS.timeout_seconds)
 
 
 def make_sleeper(flag: str, slow: Slowness | None, strategy: Any) -> Sleeper | None:

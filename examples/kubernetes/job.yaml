@@ -25,7 +25,8 @@ spec:
       # Worker 0 reports that the job has failed, which no restart would change.
       - action: FailJob
         onExitCodes: {containerName: worker, operator: In, values: [70]}
-      # An eviction costs no restart.
+      # An eviction costs no restart, but doubles the delay of the pod's replacement, up to 600 s.
+      # Both timeouts below must exceed that delay plus the script's startup time.
       - action: Ignore
         onPodConditions: [{type: DisruptionTarget, status: "True"}]
   template:
@@ -40,7 +41,7 @@ spec:
       containers:
         - name: worker
           image: registry.example/digits
-          command: [python, examples/train_mnist.py]
+          command: [python, examples/train_mnist.py, --timeout_seconds=1200]
           env:
             # Restarted pods resume from this Job's backups. A new Job has a new ID.
             - name: TF_SYNCDIST_RUN_ID
@@ -63,7 +64,7 @@ spec:
             - {name: TF_SYNCDIST_TLS_CA, value: /run/secrets/digits/tls.crt}
             - {name: TF_SYNCDIST_STATUS_PORT, value: "8080"}
             # How long workers wait for a late pod before they fail.
-            - {name: TF_SYNCDIST_CONNECT_TIMEOUT_SECONDS, value: "600"}
+            - {name: TF_SYNCDIST_CONNECT_TIMEOUT_SECONDS, value: "1200"}
           volumeMounts:
             - {name: certificate, mountPath: /run/secrets/digits, readOnly: true}
           livenessProbe:

@@ -4,6 +4,9 @@ kind: TFJob
 metadata:
   name: digits
 spec:
+  runPolicy:
+    # A TFJob restarts a container after any status, including 70. This limits all restarts together.
+    backoffLimit: 6
   tfReplicaSpecs:
     Worker:
       replicas: 3
@@ -15,7 +18,7 @@ spec:
           containers:
             - name: tensorflow
               image: registry.example/digits
-              command: [python, examples/train_mnist.py]
+              command: [python, examples/train_mnist.py, --timeout_seconds=1200]
               env:
                 # Tells the workers that a failed one is restarted.
                 - {name: TF_SYNCDIST_RESTARTS_LEFT, value: "1"}
@@ -25,7 +28,7 @@ spec:
                 - {name: TF_SYNCDIST_TLS_CA, value: /run/secrets/digits/tls.crt}
                 - {name: TF_SYNCDIST_STATUS_PORT, value: "8080"}
                 # How long workers wait for a late pod before they fail.
-                - {name: TF_SYNCDIST_CONNECT_TIMEOUT_SECONDS, value: "600"}
+                - {name: TF_SYNCDIST_CONNECT_TIMEOUT_SECONDS, value: "1200"}
               volumeMounts:
                 - {name: certificate, mountPath: /run/secrets/digits, readOnly: true}
               # There is no readinessProbe: the workers find each other only while they are ready.

@@ -51,7 +51,9 @@ def test_the_manifests_fit_the_schemas_of_kubernetes() -> None:
     schemas = pytest.importorskip("kubernetes_validate", reason="it has the schemas (extra `test`)")
     ((_, workers),) = TFJOB["spec"]["tfReplicaSpecs"].items()
     # The TFJob's own fields are few, and its template is that of any pod.
-    assert set(TFJOB["spec"]) == {"tfReplicaSpecs"}
+    assert set(TFJOB["spec"]) == {"runPolicy", "tfReplicaSpecs"}
+    # Without a limit, it would restart the worker 0 of a failed job forever.
+    assert TFJOB["spec"]["runPolicy"] == {"backoffLimit": 6}
     assert set(workers) == {"replicas", "restartPolicy", "template"}
     as_job = {"apiVersion": "batch/v1", "kind": "Job", "metadata": TFJOB["metadata"]}
     as_job["spec"] = {"template": workers["template"]}
@@ -150,6 +152,16 @@ def test_both_jobs_have_the_same_pods() -> None:
 
     found = [without_workers(pod) for pod in pods.of_job(SERVICE, JOB)]
     assert len(found) == 3 and found[:2] == [without_workers(pod) for pod in PODS[:2]]
+
+
+def test_workers_wait_longer_than_kubernetes_delays_a_replacement() -> None:
+    longest_delay, startup = 600, 120
+    for pod in (*pods.of_job(SERVICE, JOB), *PODS):
+        (flag,) = (word for word in pod.command if word.startswith("--timeout_seconds="))
+        assert float(flag.partition("=")[2]) > longest_delay + startup
+        if "TF_CONFIG" in pod.environment:
+            seconds = pod.environment["TF_SYNCDIST_CONNECT_TIMEOUT_SECONDS"]
+            assert float(seconds) > longest_delay + startup
 
 
 def test_pods_that_are_restarted_tell_the_package() -> None:

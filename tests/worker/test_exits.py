@@ -84,3 +84,27 @@ def test_without_the_launcher_worker_0_has_the_jobs_status(tmp_path, place, stat
         job.wait(240, {"worker 0": JOB_FAILED_STATUS, "worker 1": 1})
     assert f"the job has failed: worker 1 {cause}" in job.text("worker 0")
     assert (tmp_path / "final.keras").exists() == (place != "after fit")
+
+
+@pytest.mark.parametrize(
+    ("statement", "statuses"),
+    [
+        ("sys.exit('missed the target')", [JOB_FAILED_STATUS, 0]),
+        # The other worker waits a minute for the restart.
+        pytest.param(
+            "raise OSError('cannot save')", [1, JOB_FAILED_STATUS], marks=pytest.mark.slow
+        ),
+    ],
+)
+def test_a_scheduler_is_told_if_a_restarted_worker_0_would_find_no_job(
+    tmp_path, statement, statuses
+):
+    arguments = {"at": [0, "after fit"], "statement": statement, "fits_twice": "exit" in statement}
+    arguments["options"] = {"timeout_seconds": 60}
+    names = ("worker 0", "worker 1")
+    with worker_slots.reserved(2), free_cluster(2) as cluster, Processes(tmp_path) as job:
+        for name in names:
+            variables = tf_config(cluster, name) | {"TF_SYNCDIST_RESTARTS_LEFT": "1"}
+            job.start(name, [str(PROGRAMS / "exits.py"), json.dumps(arguments)], variables)
+        job.wait(240, dict(zip(names, statuses, strict=True)))
+    assert "the job has failed: worker 0" in job.text(names[statuses.index(JOB_FAILED_STATUS)])

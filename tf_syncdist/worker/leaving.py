@@ -124,6 +124,8 @@ class Leaving:
         if not departures.is_collected():
             if self._role.task_index == 0 and (step or job.epoch.fit):
                 self._judge_job(end.is_cut_short)
+            elif self._role.task_index and self._strands_worker_0:
+                self._fail_job("worker 0 has failed, and no restart has finished its script")
         elif is_chief and step and (counts := self._session.report().examples):
             left_out = examples.describe(map(examples.ExampleCount.of, counts))
             departures.record_examples(left_out, sorted(self._missed_workers(counts)))
@@ -137,11 +139,27 @@ class Leaving:
             counts = self._session.report().examples if job.faults else ()
         needed = self._session.final_members() | self._missed_workers(counts)
         causes = job_status.failures(job, needed, is_cut_short)
-        # A status that the script has chosen tells more.
+        # A status that the script has chosen tells more, unless it would cause restarts.
         if causes and last_line.fault != pb.SCRIPT_ERROR:
-            self._warn(f"the job has failed: {'; '.join(causes)}. Check that worker's log")
-            self.has_failed_peer = True
+            self._fail_job("; ".join(causes))
+        elif last_line.fault == pb.SCRIPT_ERROR and departures.will_restart():
+            self._warn(
+                "the job has failed: worker 0 has called `sys.exit` with an error. It exits with "
+                f"{job_status.JOB_FAILED_STATUS} instead, because a restart would find no job"
+            )
             job_status.fail_at_exit()
+
+    @property
+    def _strands_worker_0(self) -> bool:
+        """Whether a scheduler would keep restarting a failed worker 0 after this one has left."""
+        has_failed = 0 in self._session.job_state.faults and not self.has_chief_survived
+        # A refused worker 0 idles, and then reports the job's status itself.
+        return has_failed and departures.will_restart() and not self._session.has_resignation
+
+    def _fail_job(self, cause: str) -> None:
+        self._warn(f"the job has failed: {cause}. Check that worker's log")
+        self.has_failed_peer = True
+        job_status.fail_at_exit()
 
     def _missed_workers(self, counts: Collection[pb.ExampleCount]) -> set[int]:
         """Returns the workers whose absence has left examples out, or may have without a count."""
