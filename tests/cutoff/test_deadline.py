@@ -19,7 +19,7 @@ def test_a_round_waits_until_the_time_is_up() -> None:
     # Asked at the very time for which it has asked to be.
     decision = policy.decide(view(2.5, 5))
     assert decision.close
-    assert decision.reason == "the 2.5 s deadline expired with 5 of 8"
+    assert decision.reason == "the 2.5 s deadline expired with 5 of 8 workers"
 
 
 def test_nobody_waits_for_a_time_in_which_nothing_more_can_come() -> None:

@@ -43,7 +43,7 @@ def test_a_slice_closes_as_planned_and_says_why(policy: Elfving) -> None:
     assert not policy.decide(view).close
     decision = policy.decide(view._replace(contributions=6))
     assert decision.close
-    assert decision.reason == "the first 6 of 8 have arrived; planned 6 in 1.25 s: of a test"
+    assert decision.reason == "the first 6 of 8 workers arrived; planned 6 in 1.25 s: of a test"
     assert policy.decide(view._replace(possible=5)).close
 
 

@@ -25,7 +25,7 @@ def test_a_job_with_backup_workers_gives_the_order_statistics_of_its_times(b: in
     assert outcome.throughput == pytest.approx(static_throughputs(seconds)[29 - b])
     assert (outcome.contributions == 30 - b).all()
     assert outcome.dropped.sum() == 50 * b
-    assert outcome.reason == f"the first {30 - b} of 30 have arrived"
+    assert outcome.reason == f"the first {30 - b} of 30 workers arrived"
 
 
 def test_the_oracle_in_the_rounds_is_the_oracle_of_the_sorted_times() -> None:

@@ -87,6 +87,7 @@ class SliceView(NamedTuple):
         last_arrival_at: Time of the slice's latest contribution.
         stalled: Number of the `possible` workers that were late for the previous round, and have
             sent nothing since it ended.
+        unit: What these numbers count, for messages.
     """
 
     now: float
@@ -98,6 +99,7 @@ class SliceView(NamedTuple):
     round_started_at: float | None = None
     last_arrival_at: float = 0.0
     stalled: int = 0
+    unit: str = "workers"
 
 
 class Decision(NamedTuple):
@@ -167,8 +169,8 @@ def close_after(count: int, view: SliceView) -> Decision:
     if view.contributions < needed or not view.contributions:
         return Decision(False, None, f"{view.contributions} of {needed} contributions", needed)
     if needed < count:
-        return Decision(True, None, f"only {needed} of {count} workers are left to wait for")
-    return Decision(True, None, f"the first {needed} of {view.num_workers} have arrived")
+        return Decision(True, None, f"only {needed} of {count} {view.unit} are left to wait for")
+    return Decision(True, None, f"the first {needed} of {view.num_workers} {view.unit} arrived")
 
 
 def least_count(min_fraction: float, num_workers: int) -> int:

@@ -38,9 +38,9 @@ class Deadline(CutoffPolicy):
     >>> view = SliceView(now=7.2, opened_at=7.0, contributions=3, possible=4, num_workers=4)
     >>> close, wait_until, reason, _ = policy.decide(view)
     >>> close, wait_until, reason
-    (False, 7.5, '3 of 4 contributions, and 0.3 s are left')
+    (False, 7.5, '3 of 4 workers have arrived, and 0.3 s are left')
     >>> policy.decide(view._replace(now=7.5)).reason
-    'the 0.5 s deadline expired with 3 of 4'
+    'the 0.5 s deadline expired with 3 of 4 workers'
     """
 
     seconds: float
@@ -53,13 +53,13 @@ class Deadline(CutoffPolicy):
 
     def decide(self, view: SliceView) -> Decision:
         """Closes a slice once all workers contribute, or `min_fraction` after the deadline."""
-        there = f"{view.contributions} of {view.num_workers}"
+        there = f"{view.contributions} of {view.num_workers} {view.unit}"
         if view.contributions >= max(1, view.possible):
             return Decision(True, None, f"all available workers have contributed: {there}")
         due = view.opened_at + self.seconds
         if view.now < due:
             left = f"{due - view.now:.3g} s are left"
-            return Decision(False, due, f"{there} contributions, and {left}")
+            return Decision(False, due, f"{there} have arrived, and {left}")
         least = least_count(self.min_fraction, view.num_workers)
         if view.contributions >= min(least, view.possible):
             return Decision(True, None, f"the {self.seconds:g} s deadline expired with {there}")

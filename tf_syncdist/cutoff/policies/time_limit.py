@@ -96,19 +96,19 @@ def _break_even_factor(contributions: np.ndarray | int, count: int, min_gain: fl
 
 def decide_by_limit(view: SliceView, count: int, limit_seconds: float, min_gain: float) -> Decision:
     """Decides about a slice that has the minimum number of contributions, but not `count`."""
-    received = f"{view.contributions} of {view.num_workers}"
+    received = f"{view.contributions} of {view.num_workers} {view.unit}"
     # A stalled worker has exceeded an earlier limit. Waiting again would repeat that cost in every
     # round of a long pause.
     awaited = min(count, view.possible - view.stalled)
     if view.contributions >= awaited:
-        reason = f"{received} have arrived, and {view.stalled} worker(s) are still stalled"
+        reason = f"{received} have arrived; still stalled: {view.stalled}"
         return Decision(True, None, reason)
     if view.round_started_at is None:
-        return Decision(False, None, f"{received} contributions")
+        return Decision(False, None, f"{received} have arrived")
     latest = view.last_arrival_at - view.round_started_at
     break_even = latest * float(_break_even_factor(view.contributions, awaited, min_gain))
     seconds = max(limit_seconds, break_even)
     due = view.round_started_at + seconds
     if view.now < due:
-        return Decision(False, due, f"{received} contributions")
+        return Decision(False, due, f"{received} have arrived")
     return Decision(True, None, f"the time limit of {seconds:.3g} s expired with {received}")
