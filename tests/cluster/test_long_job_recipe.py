@@ -65,7 +65,7 @@ def test_the_job_survives_a_reset_stops_and_resumes(hosts: SshHosts, tmp_path: P
     wait_until(lambda: re.search("update 2|restarting", log.read_text()), _SECONDS)
     hosts.end_sessions(1)
     wait_until(lambda: "reattached" in log.read_text())
-    assert re.match(r"state: running\nprogress: [1-9]\d* steps", run(status))
+    assert re.match(r"state: running\nprogress: epoch \d+ of \d+, step [1-9]", run(status))
     assert "status 143" in run(stop)
     (project / "hurry").touch()
     run(launch)

@@ -74,6 +74,7 @@ def view(job: RecordedRounds, now: float, places: Sequence[str] = (), **changes:
     )
     found = JobView(
         now=now,
+        progress={"training": None, "checkpoint": {"age_seconds": None, "errors": {}}},
         shard=0,
         num_shards=1,
         strategy="SyncReplicasStrategy",

@@ -195,6 +195,14 @@ def test_who_is_lost_or_has_not_come_is_said_first() -> None:
     assert over["verdict"]["text"] == "Training has finished."
 
 
+def test_a_lost_worker_has_no_healthy_figures() -> None:
+    rows = status([FAST] * 3, places=["here", "away", "here"])["workers"]
+    assert [row["on_time"] for row in rows] == [1, None, 1]
+    assert rows[1]["delay_milliseconds"] is None and rows[1]["input_share"] is None
+    finished = status([FAST] * 3, places=["done"] * 3, is_over=True)["workers"]
+    assert [row["on_time"] for row in finished] == [1, 1, 1]
+
+
 def test_a_job_that_stands_still_says_for_whom_it_waits() -> None:
     job, now = play([FAST] * 3, 50)
     seen = view(job, now + 60, awaited=(1,))

@@ -82,6 +82,9 @@ def many_copies(value: object) -> list[object]:
 
 def anything(field: object, near: tuple[int, ...]) -> st.SearchStrategy:
     """Likewise, for fields with several values, too."""
+    if field.message_type is not None and field.message_type.GetOptions().map_entry:
+        keys, values = (numbers(part, near) for part in field.message_type.fields)
+        return st.dictionaries(keys, values, max_size=3)
     one = numbers(field, near)
     many = st.lists(one, max_size=3) | one.map(many_copies)
     return many if field.is_repeated else one

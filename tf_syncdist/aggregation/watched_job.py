@@ -1,6 +1,6 @@
 """Read-only snapshots of a running job, for the status page."""
 
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from tf_syncdist.aggregation.job import Job
 from tf_syncdist.aggregation.rounds.recorded_rounds import Record, RecordedRounds, RecordedSpan
@@ -38,9 +38,11 @@ class JobView(NamedTuple):
         moved_to: After a failover, the workers on the new service's machine, if known.
         blocking: Workers that run their own code while others wait, also outside rounds.
         traits: The options of the job that limit the advice.
+        progress: See `TrainingProgress.describe`.
     """
 
     now: float
+    progress: dict[str, Any]
     shard: int
     num_shards: int
     strategy: str
@@ -75,6 +77,7 @@ def view_of(job: Job) -> JobView:
         step = rounds.runs_over
         return JobView(
             shard.clock(),
+            job.training.describe(),
             hello.shard,
             hello.num_shards,
             hello.strategy,

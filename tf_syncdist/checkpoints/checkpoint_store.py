@@ -200,17 +200,24 @@ class CheckpointStore:
             say(resume_messages.not_finite(self._access.worker_index, damage, self.backups.saved))
         self._has_refused_write = bool(damage)
         if damage:
+            self._report_write(error=damage)
             return ""
         if result is not None:
             checkpoint = checkpoint.with_result(result)
             checkpoint.owner = self.backups.owner._replace(is_closed=self.deletes_at_end)
         path = self.backups.save(checkpoint, plan)
+        self._report_write(has_saved=bool(path))
         if self._access.is_late and not self._is_ending():
             # On a host with a new disk, only this write has created the directory.
             self._lock.hold()
         return path
 
+    def _report_write(self, has_saved: bool = False, error: str = "") -> None:
+        if (worker := self._access.worker) is not None and worker.is_open:
+            worker.session.training_reports.after_write(has_saved, error)
+
     def _warn_of_failed_write(self, error: Exception) -> None:
+        self._report_write(error=str(error) or type(error).__name__)
         saved = self.backups.saved
         restart = f"resumes from {saved}" if saved else "finds no new backup there"
         if self._is_signaled() or self._is_ending():

@@ -29,7 +29,7 @@ class FitEvents(Protocol):
 
     def before_batch_end(self) -> None: ...
 
-    def after_batch(self, batch: int) -> None: ...
+    def after_batch(self, batch: int, logs: dict | None) -> None: ...
 
     def before_epoch_end(self, epoch: int, logs: dict | None) -> None: ...
 
@@ -79,7 +79,7 @@ class LastCallback(_ForwardsEvents):
         self._events.after_batch_begin(batch)
 
     def on_train_batch_end(self, batch: int, logs: dict | None = None) -> None:
-        self._events.after_batch(batch)
+        self._events.after_batch(batch, logs)
 
     def on_epoch_end(self, epoch: int, logs: dict | None = None) -> None:
         self._events.after_epoch_end(epoch, logs)

@@ -82,6 +82,7 @@ class FitDriver:
         self._unskip = call.cleanup.enter_context(contextlib.ExitStack())
         self._has_trained = self._has_narrowed_input = self._is_ending_epoch = False
         self._has_evaluated = False
+        self._steps_done = 0
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
@@ -240,6 +241,11 @@ class FitDriver:
         return self._fit.start.kind is StartKind.COMPLETED and not self._worker.is_synchronous
 
     @property
+    def _is_reported(self) -> bool:
+        """Whether the status page shows this `fit`, which it does not for that of a callback."""
+        return self._worker.is_open and self._fit.outer is None
+
+    @property
     def takes_steps(self) -> bool:
         return self._result.is_training
 
@@ -284,6 +290,10 @@ class FitDriver:
 
     def begin_fit(self, epochs: int, steps_per_epoch: int | None) -> int | None:
         worker, call, fit = self._worker, self._call, self._fit
+        if self._is_reported:
+            # Legacy Keras has no batch events, so its epochs count as complete.
+            self._steps_done = int(steps_per_epoch or 0)
+            worker.session.training_reports.begin_fit(fit.number, epochs, self._steps_done)
         # Keras has created the metrics in the meantime.
         own_logs.take_in(call.model, worker.registry.knows)
         if not call.is_legacy:
@@ -426,8 +436,12 @@ class FitDriver:
     def before_batch_end(self) -> None:
         self._tracker.before_batch_end()
 
-    def after_batch(self, batch: int) -> None:
+    def after_batch(self, batch: int, logs: dict | None) -> None:
         self._tracker.after_hook()
+        self._steps_done = batch + 1
+        # The logs of a step that this worker has not computed may be those of no example.
+        if not self._worker.has_rounds or self._worker.controller.step.share:
+            self._report(logs, ends_epoch=False)
         self._has_trained = True
         self._worker.check_code()
         self._worker.check_input()
@@ -440,6 +454,11 @@ class FitDriver:
             self._position.after_batch()
             self._hooks.end_batch(batch)
         self._fit.decisions.after_step()
+
+    def _report(self, logs: dict | None, ends_epoch: bool) -> None:
+        if self._is_reported and self._fit.begun is not None:
+            position = self._fit.begun.epoch, self._steps_done, self._worker.controller.run
+            self._worker.session.training_reports.record(*position, logs or {}, ends_epoch)
 
     def check_epoch_without_logs(self) -> None:
         """Raises a `ValueError` if an input of unknown length has turned out to be empty."""
@@ -482,6 +501,7 @@ class FitDriver:
         self._tracker.after_hook()
         self._position.record_end_of_pass(epoch)
         self._result.callbacks.record_epoch(epoch, logs)
+        self._report(logs, ends_epoch=True)
         if not self._worker.has_rounds:
             return
         loss = (logs or {}).get("loss")
@@ -513,6 +533,8 @@ class FitDriver:
         if self._only_fetches_model:
             # As far as the script can tell, nothing has stopped this `fit`.
             self._fit.decisions.request_stop(False)
+        if self._is_reported:
+            self._worker.session.training_reports.end_fit()
         self._hooks.end_fit()
         self._worker.lifecycle.end_training(self._fit)
         if self._worker.has_rounds and not self._result.is_from_peer:

@@ -58,6 +58,18 @@ def _metrics(status: Mapping[str, Any], core: types.ModuleType) -> Iterator[Any]
     size = "Size of the gradients and models received."
     yield metric(counter, "received_bytes", size, {(): status["received_bytes"]})
     yield metric(gauge, "epoch", "The epoch in progress, from 0.", {(): status["epoch"]})
+    training, checkpoint = status["training"] or {}, status["checkpoint"]
+    for name, text, value in (
+        ("epochs", "The epoch at which training ends.", training.get("epochs")),
+        ("epoch_step", "Completed steps of the epoch.", training.get("step")),
+        ("epoch_steps", "The length of an epoch.", training.get("steps")),
+        ("remaining_seconds", "Estimated remaining time.", training.get("remaining_seconds")),
+        ("checkpoint_age_seconds", "Age of the last good checkpoint.", checkpoint["age_seconds"]),
+        ("checkpoint_failures", "Workers whose last write failed.", len(checkpoint["errors"])),
+    ):
+        yield metric(gauge, name, text, {} if value is None else {(): value})
+    logs = {(name,): float(value) for name, value in training.get("logs", {}).items()}
+    yield metric(gauge, "training_metric", "The latest loss and metrics.", logs, "name")
     used = status["last_rounds"]["contributions"]
     last = {(): used[-1]} if used else {}
     yield metric(gauge, "contributions", "Gradients used in the last round.", last)

@@ -118,6 +118,10 @@ def summarize(
     is_much = any(c.fraction > examples.WARNED_FRACTION and examples.describe([c]) for c in counts)
     if is_much and verdict.level == "good":
         verdict = verdict._replace(level="slow", text=f"{verdict.text} Much data was left out.")
+    if errors := view.progress["checkpoint"]["errors"]:
+        text = f"{names(sorted(errors), 'fails', 'fail')} to write checkpoints."
+        detail = f"{errors[min(errors)]}. {verdict.text} {verdict.detail}".rstrip()
+        verdict = verdict._replace(level="slow", text=text, detail=detail)
     spans = _without_gaps(view.spans)
     for worker, row in enumerate(rows):
         # One digit per half minute: the worker's on-time rate, scaled to 0-9.
@@ -136,7 +140,8 @@ def summarize(
         "shard": view.shard,
         "num_shards": view.num_shards,
         "has_rounds": view.has_rounds,
-        "epoch": view.epoch,
+        "epoch": (view.progress["training"] or {}).get("epoch", view.epoch),
+        **view.progress,
         "rounds": reply.rounds,
         "rounds_per_second": speed,
         "verdict": verdict._asdict(),
@@ -187,7 +192,11 @@ def _worker(
     number: int, worker: WorkerView, counts: pb.WorkerReport, view: JobView
 ) -> dict[str, Any]:
     records = view.records
-    known = [r.delays[number] for r in records if not math.isnan(r.delays[number])]
+    outcomes = "".join(_letter(number, worker, r) for r in records)
+    # The rates of a lost worker's last rounds would describe it as healthy.
+    is_lost = worker.presence in _GONE and not view.is_over
+    known = [r.delays[number] for r in records if not (is_lost or math.isnan(r.delays[number]))]
+    due = "" if is_lost else outcomes.lstrip(_ABSENT).replace(_PENDING, "")
     waited, steps = _recent_input(counts, view)
     return {
         "worker": number,
@@ -195,11 +204,12 @@ def _worker(
         "place": worker.presence,
         **{name: getattr(counts, name) for name in _COUNTS},
         **{name: round(getattr(counts, name), 3) for name in _TIMES},
-        "input_share": round(waited / steps, 3) if steps > 0 else None,
+        "input_share": round(waited / steps, 3) if steps > 0 and not is_lost else None,
         "part": worker.part,
         "pieces": worker.pieces,
         "delay_milliseconds": _milliseconds(statistics.median(known)) if known else None,
-        "outcomes": "".join(_letter(number, worker, r) for r in records),
+        "on_time": due.count(_LETTERS[Outcome.CONTRIBUTED]) / len(due) if due else None,
+        "outcomes": outcomes,
         "delays_milliseconds": [
             None if math.isnan(r.delays[number]) else _milliseconds(r.delays[number])
             for r in records

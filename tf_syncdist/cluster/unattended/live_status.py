@@ -4,7 +4,8 @@ import contextlib
 import http.client
 import json
 import urllib.parse
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from typing import Any
 
 from tf_syncdist.cluster.launcher.job_observer import RunningJob
 from tf_syncdist.cluster.launcher.task import Task
@@ -28,9 +29,32 @@ def describe(job: RunningJob) -> Iterator[str]:
 def _describe_training(text: str) -> Iterator[str]:
     status = json.loads(text)
     verdict = status["verdict"]
+    training = status.get("training")
+    progress = [*_describe_position(training)] if training else []
     if status.get("has_rounds"):
-        yield f"progress: {status['rounds']} steps, {status['rounds_per_second']:.3g} per second"
+        progress = progress or [f"{status['rounds']} steps"]
+        progress.append(f"{status['rounds_per_second']:.3g} steps per second")
+    if progress:
+        yield f"progress: {', '.join(progress)}"
+    if training and training["logs"]:
+        logs = (f"{name} {float(value):.4g}" for name, value in sorted(training["logs"].items()))
+        yield f"metrics: {', '.join(logs)}"
+    if (age := status.get("checkpoint", {}).get("age_seconds")) is not None:
+        yield f"checkpoint: saved {_duration(age)} ago"
     yield f"training: {verdict['text']} {verdict.get('detail', '')}".rstrip()
+
+
+def _describe_position(training: Mapping[str, Any]) -> Iterator[str]:
+    yield f"epoch {training['epoch'] + 1} of {training['epochs']}"
+    yield f"step {training['step']} of {training.get('steps', 'an unknown number')}"
+    if training.get("remaining_seconds"):
+        yield f"about {_duration(training['remaining_seconds'])} left"
+
+
+def _duration(seconds: float) -> str:
+    if seconds < 100:
+        return f"{seconds:.0f} s"
+    return f"{seconds / 60:.0f} min" if seconds < 6000 else f"{seconds / 3600:.1f} h"
 
 
 def _describe_task(task: Task) -> str:

@@ -32,6 +32,7 @@ from tf_syncdist.transport.session.result_transfer import ResultTransfer
 from tf_syncdist.transport.session.scatter import Scatter
 from tf_syncdist.transport.session.shard_link import ShardLink
 from tf_syncdist.transport.session.state_transfer import StateTransfer
+from tf_syncdist.transport.session.training_reports import TrainingReports
 
 __all__ = ["Session", "SessionConfig"]
 
@@ -89,6 +90,7 @@ class Session(Reconnecting):
         self.commits = CommitsClient(self)
         self.fit_results = ResultTransfer(self)
         self.input_reports = InputReports(self)
+        self.training_reports = TrainingReports(self)
         self.unreached: tuple[str, ...] = ()
         """The addresses of machines that had a worker at the start, and no service for all."""
 
