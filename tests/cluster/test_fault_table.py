@@ -48,14 +48,14 @@ FAULTS = {
 # A row is LAUNCHER-FAULT-RESTARTS. All launchers share the decision to restart and the final
 # verdict, so a fault is repeated only where it is detected or survived in another way.
 DEFAULT_ROWS = (
-    "local-killed-0",
+    "local-first_killed-0",
     "local-error_after_training-0",
     "hosts-first_killed-0",
     "hosts-first_host_lost-1",
     "hosts-syntax_error-0",
 )
 SLOW_ROWS = (
-    "local-first_killed-0",
+    "local-killed-0",
     "local-first_killed-1",
     "local-exception-1",
     "local-syntax_error-1",
@@ -216,23 +216,16 @@ def test_under_a_launcher(
     job = Job(tmp_path, hosts, script_for(fault, tmp_path))
     process = job.launch(f"--max_restarts={restarts}", f"--num_ps={int(launcher == 'local_ps')}")
     request.addfinalizer(process.kill)
-    # Without a `ps` task, a job on one host has no service but that of worker 0.
-    loses_service = (launcher, fault, restarts) == ("local", FAULTS["first_killed"], 0)
     if fault.kind != "syntax":
         job.inject(fault)
-        if loses_service:
-            job.allow(5)
-        else:
-            job.finish_with(survivors(fault, restarts))
+        job.finish_with(survivors(fault, restarts))
     status = process.wait(_SECONDS)
     output = job.log.read_text()
     summary = [line for line in output.splitlines() if line.startswith("[launcher]")][-1]
 
     assert "\nTraceback" not in output
     assert fault.description in output
-    if loses_service:
-        assert status == 137 and "add --num_ps=1 or --max_restarts" in output, output
-    elif fault.kind in ("syntax", "fail-late"):
+    if fault.kind in ("syntax", "fail-late"):
         assert status == 1 and summary.startswith("[launcher] job failed: worker"), output
         assert fault.kind != "syntax" or "SyntaxError" in output.splitlines()[-1]
     elif fault.kind == "raise" and not restarts:
@@ -244,6 +237,25 @@ def test_under_a_launcher(
         assert status == 0 and "job finished with 2 of 3 workers" in summary, output
         assert fault.description in summary
         assert "which was restarted" not in output
+    job.wait_until(lambda: not local_leftovers(tmp_path))
+
+
+def test_the_aggregator_of_one_host_moves_on_until_one_worker_is_left(
+    tmp_path: Path, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("FAULT_TABLE_JOB", str(tmp_path))
+    job = Job(tmp_path, None, PROGRAM)
+    process = job.launch()
+    request.addfinalizer(process.kill)
+    job.inject(Fault("terminate", 0, ""))
+    job.wait_until(lambda: "worker 1 is now the chief" in job.log.read_text())
+    job.allow(5)
+    job.wait_until(lambda: job.has_caught_up(1, 2))
+    (tmp_path / "kill-1").touch()
+    job.wait_until(lambda: "worker 2 now runs the aggregator" in job.log.read_text())
+    job.finish_with([2])
+    assert process.wait(_SECONDS) == 0, job.log.read_text()
+    assert "job finished with 1 of 3 workers" in job.log.read_text()
     job.wait_until(lambda: not local_leftovers(tmp_path))
 
 

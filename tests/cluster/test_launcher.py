@@ -222,14 +222,14 @@ def test_a_reader_that_goes_away_stops_the_job(launch: Launch) -> None:
     assert job.lines[-1] == "[launcher] job was stopped by SIGPIPE"
 
 
-def test_the_page_is_that_of_the_first_service(launch: Launch) -> None:
+def test_any_worker_can_serve_the_page(launch: Launch) -> None:
     script = "import os; print('port', os.environ['TF_SYNCDIST_STATUS_PORT'])"
     with reserve_ports(1) as (page,):
         job = launch(script, "--num_workers=2", f"--status_port={page}", "script.py")
         assert job.wait() == 0
     link, *ports = sorted(job.lines)
     assert re.fullmatch(rf"\[launcher\] the status page is at http://127.0.0.1:{page}/\w+/", link)
-    assert ports == [f"[worker 0] port {page}", "[worker 1] port 0"]
+    assert ports == [f"[worker 0] port {page}", f"[worker 1] port {page}"]
 
 
 READ_DASHBOARD = """

@@ -43,6 +43,12 @@ def causes() -> dict[str, str]:
     return {address: text for address, text in _entries() if text != _JOINED}
 
 
+def failed_workers(addresses: Iterable[str]) -> set[int]:
+    """Returns the indices of the permanently failed workers, given the addresses of all workers."""
+    failed = causes()
+    return {worker for worker, address in enumerate(addresses) if address in failed}
+
+
 def who_will_never_join(addresses: Iterable[str]) -> str:
     """Returns how one of these tasks has ended for good without ever joining, if one has."""
     joined = {who for who, text in _entries() if text == _JOINED}

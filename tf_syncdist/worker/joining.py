@@ -24,6 +24,7 @@ from tf_syncdist.transport.wire.credentials import Credentials
 from tf_syncdist.worker import launched_cluster
 from tf_syncdist.worker.membership import Membership, say
 from tf_syncdist.worker.options import ConnectionOptions
+from tf_syncdist.worker.own_aggregator import starts_coordinator
 
 
 def resolve(
@@ -138,7 +139,7 @@ def join_or_serve(role: ClusterRole, connection: ConnectionOptions, record_trace
             record_trace=record_trace,
         )
     Membership.close_former(role)
-    if port and role.task_index == 0 and not role.aggregators:
+    if port and starts_coordinator(role):
         check_free(port)
     if len(role.neighbours) > 1:
         # Spinning threads would take CPU time from the other workers and the aggregator.

@@ -2,6 +2,7 @@
 
 import atexit
 import contextlib
+import functools
 import logging
 import os
 import signal
@@ -113,6 +114,9 @@ class Membership:
             raise
         self.leaving, self._has_joined = Leaving(role, self.session, say), True
         departures.retract()
+        self.session.on_failed_aggregator(
+            functools.partial(self._aggregator.take_over, self.session)
+        )
         self.session.leave_when_evicted(self._exit_as_hung)
         hung_process.accept_hang_signal()
         self._open.add(self)
@@ -298,7 +302,8 @@ class Membership:
     def _finish(self, step: int, stays_for_chief: bool) -> None:
         is_chief = self.is_chief
         self._say_goodbye(pb.FINISHED)
-        is_host = self._aggregator.has_started and self.role.address in self.session.is_served_at
+        own = self._aggregator
+        is_host = own.has_started and own.address in self.session.is_served_at
         answer_requests = self._controller.answer_state_requests
         self.leaving.stay(self.script_end(), is_host or stays_for_chief, answer_requests)
         self.leaving.record_outcome(self.script_end(), step, is_chief)
@@ -308,10 +313,10 @@ class Membership:
     @property
     def _serves_report(self) -> bool:
         """Whether another worker prints the final report, which this worker's aggregator has."""
-        session = self.session
+        session, own = self.session, self._aggregator
         is_other_chief = session.has_resignation or not self.is_chief
         is_over = session.job_state.job_over is not None
-        is_host = self._aggregator.has_started and session.first.terms.address == self.role.address
+        is_host = own.has_started and session.first.terms.address == own.address
         return is_over and is_other_chief and is_host
 
     def _close_at_exit(self) -> None:

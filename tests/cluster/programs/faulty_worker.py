@@ -1,7 +1,8 @@
 """Trains without TensorFlow, as `transport/programs/on_host.py` does, and fails on request.
 
 Usage: `faulty_worker.py DIRECTORY`. The worker raises an exception when the file `raise-INDEX`
-appears, kills itself at `kill-INDEX`, and fails after training if `fail-late-INDEX` exists.
+appears, signals itself at `kill-INDEX` and `terminate-INDEX`, and fails after training if
+`fail-late-INDEX` exists.
 """
 
 import json
@@ -13,6 +14,8 @@ import threading
 import time
 from pathlib import Path
 
+SIGNALS = {"raise": signal.SIGUSR1, "kill": signal.SIGKILL, "terminate": signal.SIGTERM}
+
 directory = Path(sys.argv[1])
 index = json.loads(os.environ["TF_CONFIG"])["task"]["index"]
 
@@ -23,7 +26,7 @@ def raise_error(*_: object) -> None:
 
 def wait_for_fault() -> None:
     while True:
-        for name, signum in (("raise", signal.SIGUSR1), ("kill", signal.SIGKILL)):
+        for name, signum in SIGNALS.items():
             if (request := directory / f"{name}-{index}").exists():
                 request.unlink()
                 os.kill(os.getpid(), signum)

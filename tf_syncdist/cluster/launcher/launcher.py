@@ -121,13 +121,12 @@ def _make_tasks(
     status_port: int,
 ) -> list[Task]:
     tasks = []
-    # The task that hosts or starts the coordinator shard.
-    with_page = ("ps" if ps_ports else "worker", 0)
     workers, services = ([f"{HOST}:{port}" for port in own] for own in (worker_ports, ps_ports))
     for task_type, ports in (("worker", worker_ports), ("ps", ps_ports)):
         for index, port in enumerate(ports):
             config = tf_config(task_type, index, workers, services)
-            page_port = status_port if (task_type, index) == with_page else 0
+            # Without `ps` tasks, any worker may come to run the aggregator.
+            page_port = status_port if not ps_ports or (task_type, index) == ("ps", 0) else 0
             own_env = {**env, "TF_CONFIG": config, STATUS_PORT_VARIABLE: str(page_port)}
             if task_type == "worker":
                 own_env |= worker_variables[index] | call_files.worker_variables(index)
@@ -444,12 +443,7 @@ class LaunchedJob:
         origin = origin_of(self.relay.error_of(first.name))
         first = next((task for task in self._failed if task.name == origin), first)
         killed = verdict.killed_workers(self._failed)
-        if verdict.lost_only_aggregator(first, self.tasks):
-            self.relay.say(
-                "the only aggregator ended with worker 0; to let a job on one host "
-                "survive that, add --num_ps=1 or --max_restarts"
-            )
-        elif verdict.lacks_chief(self.tasks):
+        if verdict.lacks_chief(self.tasks):
             self.relay.say(
                 "no chief has run the script to its end, so files may be missing. If the script "
                 "has raised an error, fix that first. Run the same command again; with "

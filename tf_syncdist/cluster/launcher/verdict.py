@@ -119,14 +119,6 @@ def ends_with_nan(tasks: Sequence[Task]) -> bool:
     return any(task.returncode == 0 and task.departure and task.departure.has_nan for task in tasks)
 
 
-def lost_only_aggregator(failed: Task, tasks: Sequence[Task]) -> bool:
-    """Returns whether worker 0 was killed in mid-training with no other service to fail over to."""
-    if failed.name != "worker 0" or (failed.departure and failed.departure.final_members):
-        return False
-    has_standby = any(task.task_type == "ps" or task.host != failed.host for task in tasks)
-    return was_training(tasks) and not has_standby
-
-
 def was_training(tasks: Sequence[Task]) -> bool:
     """Returns whether a worker is known to have completed steps before it failed."""
     return any(task.failed and task.departure and task.departure.step for task in tasks)

@@ -28,8 +28,9 @@ def initial_tasks(
     if has_status_page:
         # Every host serves a page, because any of them may become the coordinator.
         for host in hosts:
-            owner = next(task for task in (*aggregators, *workers) if task.place is host)
-            owner.env = {**owner.env, STATUS_PORT_VARIABLE: str(host.status_port)}
+            own_ps = [task for task in aggregators if task.place is host]
+            for owner in own_ps[:1] or [task for task in workers if task.place is host]:
+                owner.env = {**owner.env, STATUS_PORT_VARIABLE: str(host.status_port)}
     return [*workers, *aggregators]
 
 

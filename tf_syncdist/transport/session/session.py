@@ -302,7 +302,7 @@ class Session(Reconnecting):
         # When the job is over workers leave, and nobody inherits anything.
         if self.job_state.job_over is None and self.job_state.members:
             # Without `ps` tasks, worker 0 is to be expected as long as its service is there.
-            has_moved = self.first.terms.term > 0
+            has_moved = self.first.terms.term > 0 or self._has_replaced_aggregator
             has_ps = self.config.has_ps or self.task(0).startswith("ps ")
             inherits = self.started is not None if has_ps else has_moved or self.has_resignation
             # Who is proposed by a part of the job has not inherited anything yet.
@@ -313,6 +313,11 @@ class Session(Reconnecting):
                     f"worker {self.chief} is now the chief (previously worker {before}); it prints "
                     "logs, saves backups and writes files"
                 )
+
+    @property
+    def _has_replaced_aggregator(self) -> bool:
+        config = self.config
+        return not config.can_move and bool(failed_tasks.how_it_failed(config.addresses[0]))
 
     def _on_all_gone(self, shard: ShardLink, message: pb.AllGone, *_: object) -> None:
         # Only the first shard knows everybody who may still come back.
