@@ -25,7 +25,9 @@ from tf_syncdist.cluster.ports import reserve_ports
 pytestmark = pytest.mark.timeout(60)
 
 Launch = Callable[..., Any]
-OPTIONS = SimpleNamespace(grace_seconds=0.3, max_restarts=0, stop_on_failure=False)
+OPTIONS = SimpleNamespace(
+    grace_seconds=0.3, max_restarts=0, restart_window_seconds=60, stop_on_failure=False
+)
 
 # Ends after some time in any case, so that a failing test leaves nothing behind for long.
 STAY = "threading.Event().wait(100)"

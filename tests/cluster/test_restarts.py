@@ -2,6 +2,7 @@
 
 import math
 import os
+import re
 import signal
 import sys
 from collections.abc import Callable
@@ -13,10 +14,13 @@ from typing import Any
 import pytest
 
 from tf_syncdist.cluster.child_process import guard
+from tf_syncdist.cluster.departures import Departure
+from tf_syncdist.cluster.launcher import bugs
 from tf_syncdist.cluster.launcher.launcher import LaunchedJob
 from tf_syncdist.cluster.launcher.relay import Relay
 from tf_syncdist.cluster.launcher.restart_budget import Failure, RestartBudget, RestartLimit
 from tf_syncdist.cluster.launcher.task import RESTARTS_VARIABLE, Task
+from tf_syncdist.cluster.launcher.tracebacks import ErrorIdentity
 from tf_syncdist.cluster.ports import reserve_ports
 
 from .waiting import wait_until
@@ -80,6 +84,62 @@ def test_a_task_that_is_out_of_restarts_is_a_failure(launch: Launch) -> None:
         "[launcher] worker 1 failed with exit code 6",
         "[launcher] job failed: worker 1 failed with exit code 6",
     ]
+
+
+def test_a_mistyped_flag_is_not_retried(launch: Launch) -> None:
+    script = "import argparse; argparse.ArgumentParser().parse_args()"
+    for workers, cause in ((3, "(on all workers|same message)"), (1, "same message")):
+        job = launch(script, f"--num_workers={workers}", "--max_restarts=9", "script.py", "--typo")
+        assert job.wait() == 2
+        assert re.search(f"ending the job, because .*{cause}", job.text), job.text
+        assert "(2 of 9)" not in job.text and job.lines[-1].endswith("arguments: --typo")
+
+
+def test_an_exception_that_recurs_at_its_line_ends_the_job(launch: Launch) -> None:
+    script = f"""{WHO}
+    if index == 0:
+        time.sleep(100)
+    if restarts == 0:
+        raise OSError("another line")
+    raise (KeyError if restarts == 1 else OSError)(f"attempt {{restarts}}")
+    """
+    job = launch(script, "--num_workers=2", "--max_restarts=9", "script.py")
+    assert job.wait() == 1
+    assert job.text.count("restarting it") == 3 and "recurred at the same line" in job.text
+    assert "sent SIGTERM to worker 0" in job.text and job.lines[-1].endswith("OSError: attempt 3")
+
+
+def test_workers_that_fail_together_count_as_one_occurrence() -> None:
+    def error(worker: int, step: int, has_joined: bool = True) -> bugs.ProgramError:
+        departure = Departure(step, has_joined=has_joined)
+        return bugs.ProgramError(worker, 1, ErrorIdentity(b"OSError", b"line 3"), departure, 0, 9)
+
+    assert not bugs.evidence(error(1, 50), [error(0, 50)], num_workers=2)
+    assert bugs.evidence(error(1, 70), [error(0, 50)], num_workers=2)
+    assert bugs.evidence(error(1, 0, False), [error(0, 0, False)], num_workers=2)
+    assert not bugs.evidence(error(1, 0, False), [error(0, 0, False)], num_workers=3)
+
+
+@pytest.mark.parametrize("is_restarted_first", [False, True])
+def test_a_restart_does_not_wait_for_a_worker_without_restarts(
+    launch: Launch, is_restarted_first: bool
+) -> None:
+    script = f"""{WHO}
+    from tf_syncdist.cluster import departures
+    if (index, restarts) == (1, 0):
+        os.kill(os.getpid(), signal.SIGKILL)
+    open(f"up-{{index}}-{{restarts}}", "w").close()
+    if (index, restarts) == (0, 1):
+        time.sleep(100)
+    while not os.path.exists("up-0-1" if index and {is_restarted_first} else "up-1-1"):
+        time.sleep(0.02)
+    departures.record(step=7, needs_all_workers=True)
+    sys.exit(143)
+    """
+    job = launch(script, "--num_workers=2", "--max_restarts=1", "script.py")
+    assert job.wait() == 143
+    assert "worker 0, because the job cannot start again" in job.text
+    assert "Run the same command again" in job.text
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])

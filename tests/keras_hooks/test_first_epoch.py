@@ -27,7 +27,7 @@ def test_later_fits_begin_as_they_are_told(begin: int | None, expected: list[int
         )
         stopping = LocalDecisions()
         call = KerasCall("fit", model)
-        last = [fit_callbacks.LastCallback(events)]
+        last = [fit_callbacks.LastCallback(events, fit_callbacks.FirstCallback(events))]
         with fit_callbacks.added(call, [], last), fit_callbacks.stopping_together(model, stopping):
             model.fit(x, x[:, :1], epochs=4, verbose=0, **call.arguments)
         assert seen == epochs

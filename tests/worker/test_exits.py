@@ -47,6 +47,14 @@ def test_a_late_error_fails_the_job_although_the_chief_saves(tmp_path):
     assert " absent). Saved: final.keras" in status.stdout
 
 
+def test_an_error_in_a_callback_of_the_chief_fails_the_job_at_once(tmp_path):
+    flags = ["--max_restarts=3"]
+    log, saved = launch(tmp_path, 1, ["missing"], flags, at=[0, 12], statement="{}['accuracy']")
+    assert "because a callback has raised an exception on the chief" in log, log
+    assert not saved and "restarting it" not in log and "is now the chief" not in log, log
+    assert log.splitlines()[-1] == "[worker 0] KeyError: 'accuracy'"
+
+
 def test_a_failing_exit_before_fit_ends_the_job(tmp_path):
     log, saved = launch(tmp_path, 1, at=[1, "before fit"], statement="sys.exit('bad labels')")
     assert not saved and "[launcher] job failed: worker 1" in log, log

@@ -19,6 +19,7 @@ from tf_syncdist.checkpoints.finite_weights import FiniteWeights
 from tf_syncdist.checkpoints.job_backups import JobBackups
 from tf_syncdist.checkpoints.result_keeper import CallDescription, ResultKeeper
 from tf_syncdist.checkpoints.script_backups import can_outlive_fit, script_backups
+from tf_syncdist.cluster import departures
 from tf_syncdist.worker.fit_lifecycle import FitResult
 from tf_syncdist.worker.membership import say
 from tf_syncdist.worker.worker import Worker
@@ -207,6 +208,9 @@ class CheckpointStore:
             checkpoint.owner = self.backups.owner._replace(is_closed=self.deletes_at_end)
         path = self.backups.save(checkpoint, plan)
         self._report_write(has_saved=bool(path))
+        if path:
+            position = f"epoch {checkpoint.epoch + 1}, step {checkpoint.step}"
+            departures.record(checkpoint=path, checkpoint_position=position)
         if self._access.is_late and not self._is_ending():
             # On a host with a new disk, only this write has created the directory.
             self._lock.hold()

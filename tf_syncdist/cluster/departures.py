@@ -11,6 +11,7 @@ import json
 import math
 import os
 import signal
+import threading
 import time
 from collections.abc import Mapping
 from typing import Any
@@ -108,6 +109,12 @@ class Departure:
         exit_of: The worker whose `sys.exit` has ended this worker's `fit`, possibly itself.
         saved: The latest paths to which it has saved a model or weights, oldest first.
         has_nan: Whether its latest training has ended with NaN in the weights.
+        has_joined: Whether this process has connected to its job.
+        needs_all_workers: Whether the job can only start when all workers have connected.
+        has_callback_error: Whether a callback has raised in its latest `fit`, as the chief.
+        finished: Addresses of the workers that had finished their scripts when the job ended.
+        checkpoint: The path of the latest checkpoint that it has written.
+        checkpoint_position: The epoch and the step at which that checkpoint resumes.
     """
 
     step: int = 0
@@ -124,9 +131,18 @@ class Departure:
     exit_of: int | None = None
     saved: list[str] = dataclasses.field(default_factory=list)
     has_nan: bool = False
+    has_joined: bool = False
+    needs_all_workers: bool = False
+    has_callback_error: bool = False
+    finished: list[str] = dataclasses.field(default_factory=list)
+    checkpoint: str = ""
+    checkpoint_position: str = ""
 
 
 _recorded: dict[str, Any] = {}
+_lock = threading.RLock()
+# The fields that outlive a strategy's job.
+_OF_SCRIPT = {"saved", "has_nan", "left_out", "checkpoint", "checkpoint_position"}
 
 
 def is_collected() -> bool:
@@ -136,9 +152,10 @@ def is_collected() -> bool:
 
 def record(**fields: Any) -> None:
     """Adds fields to this worker's `Departure`. Does nothing without a launcher."""
-    _recorded.update(fields)
-    with contextlib.suppress(KeyError, OSError), open(os.environ[_VARIABLE], "w") as file:
-        json.dump(_recorded, file)
+    with _lock, contextlib.suppress(KeyError, OSError):
+        _recorded.update(fields)
+        with open(os.environ[_VARIABLE], "w") as file:
+            file.write(json.dumps(_recorded))
 
 
 def record_save(path: str) -> None:
@@ -153,14 +170,15 @@ def record_examples(left_out: str, missed_workers: list[int]) -> None:
     record(left_out=list(filter(None, counts)), missed_workers=missed_workers)
 
 
-def retract() -> None:
-    """Forgets this worker's previous job, because it has joined another strategy's.
+def record_joining(needs_all_workers: bool) -> None:
+    """Records that this worker has joined a job, and forgets any previous strategy's job.
 
     If the worker were killed now, the record of its previous job would make it look finished.
     """
-    for name in _recorded.keys() - {"saved", "has_nan", "left_out"}:
-        del _recorded[name]
-    record()
+    with _lock:
+        for name in _recorded.keys() - _OF_SCRIPT:
+            del _recorded[name]
+    record(has_joined=True, needs_all_workers=needs_all_workers)
 
 
 class DepartureFile:

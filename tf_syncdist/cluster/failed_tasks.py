@@ -9,6 +9,8 @@ from tf_syncdist.cluster import unnamed_files
 _VARIABLE = "TF_SYNCDIST_FAILED_TASKS"
 
 _JOINED = "joined"
+HOST_DOWN, HOST_UP = "host down", "host up"
+"""Entries that say whether the launcher can reach a task's host. Neither is a failure."""
 
 
 @contextlib.contextmanager
@@ -40,7 +42,14 @@ def how_it_failed(address: str) -> str:
 
 def causes() -> dict[str, str]:
     """Maps the address of each permanently failed task to a description of its failure."""
-    return {address: text for address, text in _entries() if text != _JOINED}
+    events = (_JOINED, HOST_DOWN, HOST_UP)
+    return {address: text for address, text in _entries() if text not in events}
+
+
+def is_host_down(address: str) -> bool:
+    """Returns whether the launcher currently has no contact with the host of a task."""
+    states = {who: text for who, text in _entries() if text in (HOST_DOWN, HOST_UP)}
+    return states.get(address) == HOST_DOWN
 
 
 def failed_workers(addresses: Iterable[str]) -> set[int]:

@@ -2,14 +2,16 @@
 
 import contextlib
 import weakref
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Protocol
 
 import keras
 import tensorflow as tf
 
+from tf_syncdist.cluster import departures
 from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.tf_internals import epoch_iterators, overriding
+from tf_syncdist.worker import fatal_errors
 from tf_syncdist.worker.decisions import LocalDecisions
 
 
@@ -38,51 +40,90 @@ class FitEvents(Protocol):
     def before_train_end(self, logs: dict | None) -> None: ...
 
 
-class _ForwardsEvents(keras.callbacks.Callback):
+class FirstCallback(keras.callbacks.Callback):
+    """Precedes the script's callbacks.
+
+    Attributes:
+        is_in_script: Whether those are running, as `LastCallback` has not had the event yet.
+    """
+
     def __init__(self, events: FitEvents) -> None:
         super().__init__()
         self._events = events
+        self.is_in_script = False
 
+    def on_train_begin(self, logs: dict | None = None) -> None:
+        self.is_in_script = True
 
-class FirstCallback(_ForwardsEvents):
-    """Precedes the script's callbacks."""
+    on_test_begin = on_test_end = on_train_begin
 
     def on_epoch_begin(self, epoch: int, logs: dict | None = None) -> None:
         self._events.before_epoch_begin(epoch)
+        self.is_in_script = True
 
     def on_train_batch_begin(self, batch: int, logs: dict | None = None) -> None:
         self._events.before_batch_begin()
+        self.is_in_script = True
 
     def on_train_batch_end(self, batch: int, logs: dict | None = None) -> None:
         self._events.before_batch_end()
+        self.is_in_script = True
 
     def on_epoch_end(self, epoch: int, logs: dict | None = None) -> None:
         self._events.before_epoch_end(epoch, logs)
+        self.is_in_script = True
 
     def on_train_end(self, logs: dict | None = None) -> None:
         self._events.before_train_end(logs)
+        self.is_in_script = True
 
 
-class LastCallback(_ForwardsEvents):
+class LastCallback(keras.callbacks.Callback):
     """Follows the script's callbacks."""
 
+    def __init__(self, events: FitEvents, first: FirstCallback) -> None:
+        super().__init__()
+        self._events, self._first = events, first
+
+    def on_test_begin(self, logs: dict | None = None) -> None:
+        self._first.is_in_script = False
+
+    on_test_end = on_test_begin
+
     def on_train_begin(self, logs: dict | None = None) -> None:
+        self._first.is_in_script = False
         epochs = self.params["epochs"]
         first = self._events.begin_fit(epochs, self.params.get("steps"))
         if first is not None:
             epoch_iterators.set_initial_epoch(self.model, min(first, epochs))
 
     def on_epoch_begin(self, epoch: int, logs: dict | None = None) -> None:
+        self._first.is_in_script = False
         self._events.after_epoch_begin(epoch)
 
     def on_train_batch_begin(self, batch: int, logs: dict | None = None) -> None:
+        self._first.is_in_script = False
         self._events.after_batch_begin(batch)
 
     def on_train_batch_end(self, batch: int, logs: dict | None = None) -> None:
+        self._first.is_in_script = False
         self._events.after_batch(batch, logs)
 
     def on_epoch_end(self, epoch: int, logs: dict | None = None) -> None:
+        self._first.is_in_script = False
         self._events.after_epoch_end(epoch, logs)
+
+
+@contextlib.contextmanager
+def marking_errors(first: FirstCallback, is_chief: Callable[[], bool]) -> Iterator[None]:
+    """Marks an exception that one of the script's callbacks raises on the chief."""
+    departures.record(has_callback_error=False)
+    try:
+        yield
+    except Exception as error:
+        if first.is_in_script and is_chief():
+            fatal_errors.mark_callback_error(error)
+        raise
 
 
 _stopping_of: weakref.WeakKeyDictionary[Any, LocalDecisions] = weakref.WeakKeyDictionary()

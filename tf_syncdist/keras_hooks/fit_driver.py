@@ -157,8 +157,12 @@ class FitDriver:
                 self._hooks.end_fit()
                 return
             self._prepare_input()
-            callbacks.enter_context(self._with_callbacks())
-            with fit_callbacks.stopping_together(call.model, fit.decisions):
+            first = fit_callbacks.FirstCallback(self)
+            callbacks.enter_context(self._with_callbacks(first))
+            with (
+                fit_callbacks.stopping_together(call.model, fit.decisions),
+                fit_callbacks.marking_errors(first, lambda: worker.is_chief),
+            ):
                 yield
             peer_exits.check(worker, fit.number, is_at_end=True)
             if self.resumable is not None:
@@ -220,9 +224,11 @@ class FitDriver:
             self.validation = Validation(hooks.tracer, worker, order)
             self.validation.has_batch_callbacks = any(map(has_batch_hooks, self._given))
 
-    def _with_callbacks(self) -> contextlib.AbstractContextManager:
+    def _with_callbacks(
+        self, first: fit_callbacks.FirstCallback
+    ) -> contextlib.AbstractContextManager:
         worker, call = self._worker, self._call
-        first, last = fit_callbacks.FirstCallback(self), fit_callbacks.LastCallback(self)
+        last = fit_callbacks.LastCallback(self, first)
         if call.is_legacy:
             first, last = legacy_keras.adapted(first), legacy_keras.adapted(last)
             return fit_callbacks.added(call, [first], [last])

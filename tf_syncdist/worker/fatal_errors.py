@@ -2,7 +2,8 @@
 
 The other workers continue after a crash or a preemption. But an exception or a failing
 `sys.exit` in a worker's first steps, or all-reduces that do not match the others', is a mistake in
-the program or its data. Continuing would train on a part of the data.
+the program or its data. Continuing would train on a part of the data. An exception in a callback of
+the chief always ends the job: a successor would raise it too, or a restart would skip that code.
 """
 
 import contextlib
@@ -26,6 +27,7 @@ from tf_syncdist.worker.failures import describe
 FIRST_STEPS = 10
 """An exception within this many steps from the start of the job or of a `fit` is fatal."""
 
+_CALLBACK_MARK = "_tf_syncdist_in_chiefs_callback"
 _CUT_OFF = (AggregatorUnreachableError, ResultUnavailableError, ServiceError, WaitTimeoutError)
 
 
@@ -68,6 +70,7 @@ class ExitCause(NamedTuple):
         is_clean_exit: Whether it is the script's `sys.exit(0)`.
         is_mismatch: Whether the worker's code, data, settings or model differ from the job's.
         is_wrong_input: Whether it is a `WrongInputError`, which no restart can repair.
+        is_of_chiefs_callback: Whether a callback has raised it on the chief.
         fault: What the other workers learn of it.
     """
 
@@ -78,7 +81,15 @@ class ExitCause(NamedTuple):
     is_clean_exit: bool = False
     is_mismatch: bool = False
     is_wrong_input: bool = False
+    is_of_chiefs_callback: bool = False
     fault: pb.Fault = pb.NO_FAULT
+
+
+def mark_callback_error(error: Exception) -> None:
+    """Makes an exception from a callback of the chief end the job, unless the script catches it."""
+    if cause_of(error).is_of_program:
+        vars(error)[_CALLBACK_MARK] = True
+        departures.record(has_callback_error=True)
 
 
 def cause_of(error: BaseException) -> ExitCause:
@@ -97,6 +108,7 @@ def cause_of(error: BaseException) -> ExitCause:
         is_cut_off=is_cut_off,
         is_mismatch=isinstance(error, ModelMismatchError),
         is_wrong_input=isinstance(error, WrongInputError),
+        is_of_chiefs_callback=_CALLBACK_MARK in vars(error),
         fault=pb.NO_FAULT if is_cut_off else pb.SCRIPT_ERROR,
     )
 
@@ -121,7 +133,7 @@ def is_fatal(session: Session, cause: ExitCause, steps: int) -> bool:
     """Returns whether an exit with `cause` ends the job; the arguments are as above."""
     if session.started is None or not (cause.is_rejection or cause.is_of_program):
         return False
-    if cause.is_wrong_input:
+    if cause.is_wrong_input or cause.is_of_chiefs_callback:
         return True
     is_restarted = departures.will_restart() and cause.fault != pb.FAILING_EXIT
     failure = WorkerFailure(
@@ -145,6 +157,9 @@ def check(session: Session) -> None:
     failure = session.job_state.job_failure
     if failure is None:
         return
+    departures.record(
+        refusal=f"worker {failure.worker} has ended the job" * departures.will_restart()
+    )
     name = failure.error.classes[0].rpartition(":")[2] if failure.error.classes else "Exception"
     evidence = f"That worker's log has the traceback of {name}"
     if name == SystemExit.__name__:

@@ -98,14 +98,19 @@ class Leaving:
             return {
                 worker
                 for worker, address in enumerate(self._role.workers if serves_restarts else ())
-                if worker in awaited and not failed_tasks.how_it_failed(address)
+                if worker in awaited
+                and not failed_tasks.how_it_failed(address)
+                # When the chief exits, the launcher gives up the hosts that are down.
+                and not (end.is_chief and failed_tasks.is_host_down(address))
             }
 
         seconds = _STAY_SECONDS
         if is_needed or serves_restarts:
             seconds = max(seconds, session.config.timeout_seconds)
         if session.wait_all_gone(seconds, answer_requests, restarting):
-            departures.record(absent=self._addresses(session.absent_at_end))
+            absent = self._addresses(session.absent_at_end)
+            finished = [address for address in self._role.workers if address not in absent]
+            departures.record(absent=absent, finished=finished)
             self.has_chief_survived = 0 not in session.absent_at_end
             self.has_failed_peer = not final_members.isdisjoint(session.absent_at_end)
             session.dismiss()

@@ -113,7 +113,7 @@ class Membership:
                 e.with_traceback(None)
             raise
         self.leaving, self._has_joined = Leaving(role, self.session, say), True
-        departures.retract()
+        departures.record_joining(needs_all_workers=config.has_rounds and not config.elastic)
         self.session.on_failed_aggregator(
             functools.partial(self._aggregator.take_over, self.session)
         )

@@ -79,6 +79,11 @@ def test_a_restart_hides_an_exception() -> None:
     assert tf_syncdist.run(fn, num_workers=1, max_restarts=1) == [1.0]
 
 
+def test_an_exception_that_recurs_is_raised_although_restarts_are_left() -> None:
+    with pytest.raises(ZeroDivisionError):
+        tf_syncdist.run(lambda: 1 / 0, num_workers=1, max_restarts=9)
+
+
 def test_failures_without_an_exception_name_their_cause() -> None:
     with pytest.raises(JobFailedError, match="worker 0 was killed by SIGKILL"):
         tf_syncdist.run(lambda: os.kill(os.getpid(), signal.SIGKILL), num_workers=1)

@@ -242,7 +242,7 @@ class SignalTask:
 
 @dataclass(frozen=True)
 class AnnounceFailure:
-    """Notifies the host's tasks that the task at `address` has failed permanently."""
+    """Adds an entry about the task at `address` to the host's list; see `failed_tasks.py`."""
 
     address: str
     description: str

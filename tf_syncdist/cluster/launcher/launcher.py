@@ -16,14 +16,13 @@ from absl import flags
 from tf_syncdist.cluster import failed_tasks, job_secrets, result_list, terminal
 from tf_syncdist.cluster.child_process import Watchdog, guard
 from tf_syncdist.cluster.common_seed import SEED_VARIABLE
-from tf_syncdist.cluster.launcher import backup_cleanup, call_files, remedies, verdict
+from tf_syncdist.cluster.launcher import backup_cleanup, bugs, call_files, conclusion, verdict
 from tf_syncdist.cluster.launcher.arguments import LaunchError, check_arguments, workers
 from tf_syncdist.cluster.launcher.environment import assign, shared_environment, tf_config
 from tf_syncdist.cluster.launcher.job_observer import JobObserver, RunningJob
 from tf_syncdist.cluster.launcher.open_files import reserve_open_files
 from tf_syncdist.cluster.launcher.relay import Relay
 from tf_syncdist.cluster.launcher.task import Task, signal_name
-from tf_syncdist.cluster.launcher.tracebacks import origin_of
 from tf_syncdist.cluster.ports import (
     HOST,
     STATUS_PORT_VARIABLE,
@@ -164,6 +163,9 @@ class LaunchedJob:
         self._stopped_by: int | None = None
         # Tasks that failed with no restarts left, in the order of their failures.
         self._failed: list[Task] = []
+        self._errors: list[bugs.ProgramError] = []
+        # The worker whose error has ended the job, because a restart would not repair it.
+        self._buggy: Task | None = None
         # The remaining stop signals, mildest first; `None` unless the job is stopping.
         self._signals: list[int] | None = None
         self._next_signal_at = 0.0
@@ -212,10 +214,13 @@ class LaunchedJob:
         self._take_signals()
         for line in self.news():
             self.relay.say(line)
+        self._give_up_hosts()
         for task in self.tasks:
             if task.poll(self.relay):
                 self._task_ended(task)
-        self._cancel_late_restarts()
+        self._cancel_restarts(verdict.late_restarts(self._workers), "training has finished")
+        futile = verdict.futile_restarts(self._workers)
+        self._cancel_restarts(futile, "the job cannot start again without the failed workers")
         now = self.clock()
         for task in self.tasks:
             if task.restart_at is not None and now >= task.restart_at:
@@ -227,7 +232,9 @@ class LaunchedJob:
             self._send_next_signal()
 
     def _task_ended(self, task: Task) -> None:
-        if task.failed:
+        if task.failed and self._signals is None and (evidence := self._evidence_of_bug(task)):
+            self._stop_for_bug(task, evidence)
+        elif task.failed:
             goes_on = self._signals is None and (task.task_type == "worker" or self._has_workers)
             if goes_on and task.departure and task.departure.refusal:
                 self.relay.say(f"not restarting {task.name}: {task.departure.refusal}")
@@ -254,6 +261,32 @@ class LaunchedJob:
             self._say_workers(f"{task.name} has ended")
         self._stop_services_if_unused()
 
+    def _evidence_of_bug(self, task: Task) -> str:
+        now = self.clock()
+        error = task.program_error(self.relay, now)
+        if error is None:
+            return ""
+        window = self.options.restart_window_seconds
+        earlier = [one for one in self._errors if now - one.ended_at < window]
+        self._errors = [*earlier, error]
+        return bugs.evidence(error, earlier, sum(w.has_started for w in self._workers))
+
+    def _stop_for_bug(self, task: Task, evidence: str) -> None:
+        self._say_workers(task.describe_end())
+        if self.options.max_restarts or self._has_workers:
+            self.relay.say(f"ending the job, because {evidence}")
+        self._buggy = task
+        self._failed.append(task)
+        task.announce_failure()
+        self._stop_all(signal.SIGTERM, signal.SIGTERM, signal.SIGKILL)
+        if task.last_departure.has_callback_error:
+            # The other workers are raising `RemoteError`, which their script may handle.
+            self._next_signal_at = self.clock() + _GRACE_SECONDS
+
+    def _give_up_hosts(self) -> None:
+        for host in verdict.hosts_to_give_up(self.tasks, is_stopping=self._signals is not None):
+            host.give_up()
+
     def _await_host(self, task: Task, login_seconds: float) -> bool:
         """Keeps a restart pending for as long as there is a job that the task could rejoin."""
         if self.options.stop_on_failure or not any(worker.is_up for worker in self._workers):
@@ -268,13 +301,14 @@ class LaunchedJob:
             )
         return True
 
-    def _cancel_late_restarts(self) -> None:
-        """Gives up the restarts that can no longer join the job."""
-        for task in verdict.late_restarts(self._workers):
+    def _cancel_restarts(self, tasks: Sequence[Task], reason: str) -> None:
+        """Gives up restarts that can no longer join a job."""
+        for task in tasks:
             action = "stopping the restarted" if task.running else "not restarting"
             task.abandon_restart()
             self._failed.append(task)
-            self.relay.say(f"{action} {task.name}, because training has finished")
+            task.announce_failure()
+            self.relay.say(f"{action} {task.name}, because {reason}")
             self._stop_services_if_unused()
 
     def _stop_services_if_unused(self) -> None:
@@ -290,7 +324,8 @@ class LaunchedJob:
     def _grace_seconds(self) -> float:
         if self.options.grace_seconds is not None:
             return float(self.options.grace_seconds)
-        return _GRACE_SECONDS if self._stopped_by in (None, signal.SIGINT) else _PREEMPTED_SECONDS
+        may_save = self._buggy is not None or self._stopped_by not in (None, signal.SIGINT)
+        return _PREEMPTED_SECONDS if may_save else _GRACE_SECONDS
 
     @property
     def _has_workers(self) -> bool:
@@ -400,65 +435,15 @@ class LaunchedJob:
                 f"on {names}; press Ctrl-C again to end the job"
             )
 
-    def _suggest_remedies(self) -> None:
-        by_task = {task.name: self.relay.error_of(task.name) for task in self._failed}
-        errors = "\n".join(by_task.values())
-        if len(self._workers) > 1 and (advice := remedies.file_race_advice(errors)):
-            self.relay.say(f"a worker failed on a file: {advice}")
-        if advice := remedies.cluster_advice(errors):
-            self.relay.say(advice)
-        # A task with a terminal raises the same errors if the user quits.
-        without_input = (error for name, error in by_task.items() if not self.relay.has_input(name))
-        if advice := remedies.input_advice("\n".join(without_input)):
-            self.relay.say(advice)
-
     def _conclude(self) -> tuple[int, str]:
-        """Explains any failure, and returns the exit status with a summary."""
         if self._stopped_by is not None:
-            summary = f"job was stopped by {signal_name(self._stopped_by)}"
-            lost = [t.name for t in self.tasks if t.signalled and t.lost and not t.is_unreachable]
-            if lost:
-                summary += (
-                    f", but {', '.join(lost)} could not be reached, and may run until "
-                    "--host_timeout_seconds has passed"
-                )
-            self.relay.say(summary)
-            return 128 + self._stopped_by, summary
-        notes = verdict.success_notes(self._workers)
-        consequences = verdict.consequences(self._failed, self.tasks)
-        if not (self._failed or notes or consequences):
-            return 0, "job finished successfully"
-        self._suggest_remedies()
+            return conclusion.of_stopped_job(self.relay, self.tasks, self._stopped_by)
         fatal = self._failed
-        if not self.options.stop_on_failure:
+        if self._buggy is not None:
+            fatal = [self._buggy]
+        elif not self.options.stop_on_failure:
             fatal = verdict.fatal_failures(self._failed, self.tasks)
-        if not fatal:
-            summary = verdict.survival_summary(self._failed, self.tasks)
-            summary = ". ".join([summary, *notes, *consequences])
-            self.relay.say(summary)
-            return 0, summary
-        # Later failures are often only a consequence of the first one.
-        first = fatal[0]
-        # But a worker that reports another's error can exit sooner than that worker.
-        origin = origin_of(self.relay.error_of(first.name))
-        first = next((task for task in self._failed if task.name == origin), first)
-        killed = verdict.killed_workers(self._failed)
-        if verdict.lacks_chief(self.tasks):
-            self.relay.say(
-                "no chief has run the script to its end, so files may be missing. If the script "
-                "has raised an error, fix that first. Run the same command again; with "
-                "`BackupAndRestore`, completed `fit` calls are not repeated"
-            )
-        elif first in killed and verdict.was_training(self.tasks):
-            self.relay.say(
-                f"{len(killed)} worker(s) were killed, preempted or lost. Run the same command "
-                "again; with `BackupAndRestore`, training resumes from the last backup"
-            )
-        summary = ". ".join([f"job failed: {first.describe_end()}", *consequences])
-        self.relay.say(summary, quoted=first.name)
-        code = first.returncode or 0
-        status = code if code >= 0 else 128 - code
-        return status, f"{summary}\n{self.relay.error_of(first.name)}".rstrip()
+        return conclusion.of_ended_job(self.relay, self.tasks, self._failed, fatal)
 
     def _clean_up_backups(self, status: int) -> None:
         """Deletes the results of `fit` calls after a success; see `backup_cleanup.py`."""
@@ -471,6 +456,7 @@ class LaunchedJob:
             while any(task.running for task in tasks) and self.clock() < deadline:
                 if {*self._received} & {*_STOP_SIGNALS}:
                     break
+                self._give_up_hosts()
                 for task in tasks:
                     task.poll(self.relay)
                 self.relay.pass_on(_POLL_SECONDS)

@@ -11,7 +11,13 @@ from collections.abc import Sequence
 from tf_syncdist.cluster.launcher.log_file import LogFile
 from tf_syncdist.cluster.launcher.output import LineBuffer
 from tf_syncdist.cluster.launcher.output_queue import STDERR, STDOUT, OutputQueue
-from tf_syncdist.cluster.launcher.tracebacks import TracebackFilter, failure_summary, last_words
+from tf_syncdist.cluster.launcher.tracebacks import (
+    ErrorIdentity,
+    TracebackFilter,
+    failure_summary,
+    identity_of,
+    last_words,
+)
 from tf_syncdist.cluster.terminal import SharedTerminal
 
 _OWNER_SECONDS = 1.0
@@ -175,6 +181,9 @@ class Relay:
     def error_of(self, task: str) -> str:
         """Returns the message of the error that has ended a task."""
         return b"\n".join(last_words(self._errors.get(task, b""))).decode(errors="replace")
+
+    def error_identity(self, task: str) -> ErrorIdentity:
+        return identity_of(self._errors.get(task, b""))
 
     def say(self, message: str, quoted: str = "") -> None:
         """Prints a launcher message, with the last error output of the task `quoted`."""

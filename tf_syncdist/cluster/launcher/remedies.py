@@ -1,11 +1,13 @@
 """Advice for errors of a script that occur only because it runs in a job. No I/O."""
 
 import re
+from collections.abc import Sequence
 
+_MISSING_FILE = r"\b(File)?NotFoundError|No such file|File not found|file does not exist"
 # How Python and common libraries report a file that another process is creating or deleting.
 _FILE_ERROR = re.compile(
     r"FileExistsError|AlreadyExistsError|already exists|Directory not empty"
-    r"|\b(File)?NotFoundError|No such file|File not found|file does not exist"
+    rf"|{_MISSING_FILE}"
     r"|Unable to (synchronously )?(open|create|lock) file|database is locked"
     r"|BadZipFile|BadGzipFile|ReadError|EOFError|UnpicklingError|DataLossError|EmptyDataError"
     r"|JSONDecodeError|UnidentifiedImageError|(file|data) (is|was) truncated|corrupted file"
@@ -14,6 +16,18 @@ _FILE_ERROR = re.compile(
 )
 _INPUT_ERROR = re.compile(r"EOF when reading a line")
 _CLUSTER_ERROR = re.compile(r"KeyError: '(chief|master|SLURM_\w+)'|Not running inside a SLURM step")
+
+
+def is_missing_file(error: str) -> bool:
+    return bool(re.search(_MISSING_FILE, error, re.IGNORECASE))
+
+
+def missing_file_advice(hosts: Sequence[str]) -> str:
+    return (
+        f"a file is missing on {', '.join(hosts)}. --copy sends the project folder, except for the "
+        "files that it lists as left out; put other files on every host yourself. A file that a "
+        "worker writes exists only on its host, unless the hosts share that folder"
+    )
 
 
 def file_race_advice(error: str) -> str:

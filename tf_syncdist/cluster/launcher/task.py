@@ -18,10 +18,12 @@ from tf_syncdist.cluster.departures import (
     DepartureFile,
     is_error_status,
 )
+from tf_syncdist.cluster.launcher.bugs import ProgramError
 from tf_syncdist.cluster.launcher.environment import with_threads
 from tf_syncdist.cluster.launcher.output import TERMINAL_VARIABLE
 from tf_syncdist.cluster.launcher.relay import Relay
 from tf_syncdist.cluster.launcher.restart_budget import Failure, RestartBudget, RestartLimit
+from tf_syncdist.cluster.launcher.tracebacks import origin_of
 from tf_syncdist.cluster.ports import HOST
 from tf_syncdist.cluster.service_process import UNFINISHED_STATUS
 from tf_syncdist.cluster.terminal import STDIN
@@ -77,9 +79,19 @@ class LocalProcess(ChildProcess):
 class Place(Protocol):
     """A host that runs tasks through an agent."""
 
+    name: str
+    is_local: bool
+
     @property
     def is_logged_in(self) -> bool:
         """Whether the latest login has succeeded."""
+
+    @property
+    def is_down(self) -> bool:
+        """Whether the launcher is not logged in, or has missed several heartbeats."""
+
+    def give_up(self) -> None:
+        """Ends the connection or the login, so that the host's tasks count as lost."""
 
     def start(
         self, task: Task, environment: Mapping[str, str], workers: int, stdout: int, stderr: int
@@ -143,6 +155,10 @@ class Task:
         self.address = f"{self.host}:{self.port}"
 
     @property
+    def has_started(self) -> bool:
+        return self._process is not None
+
+    @property
     def running(self) -> bool:
         return self._process is not None and self.returncode is None
 
@@ -168,6 +184,21 @@ class Task:
     def departure(self) -> Departure | None:
         """The worker's exit record. Its `step` is 0 unless it left the job gracefully."""
         return self._process.departure if self._process else None
+
+    @property
+    def last_departure(self) -> Departure:
+        """The exit record of the latest process that has ended."""
+        return (self._previous_end[2] if self.running else self.departure) or Departure()
+
+    def program_error(self, relay: Relay, now: float) -> ProgramError | None:
+        """Describes the end of the latest process, unless the job or a peer has caused it."""
+        departure, status = self.last_departure, self.returncode or 0
+        is_caused = departure.is_cut_off or origin_of(relay.error_of(self.name))
+        is_refused = departure.refusal and not departure.has_callback_error
+        if not self.has_program_error or self.lost or is_caused or is_refused:
+            return None
+        identity = relay.error_identity(self.name)
+        return ProgramError(self.index, status, identity, departure, self._started_at, now)
 
     def describe_end(self) -> str:
         """Returns for instance `worker 1 failed with exit code 3`."""

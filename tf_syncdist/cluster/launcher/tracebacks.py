@@ -2,6 +2,7 @@
 
 import collections
 import re
+from typing import NamedTuple
 
 _START = b"Traceback (most recent call last):"
 # A traceback without the message at its end.
@@ -120,6 +121,23 @@ def failure_summary(errors: bytes) -> list[bytes]:
     """Returns `last_words`, preceded by the line of the script that has raised the error."""
     frame = _script_frame(_IGNORED.sub(b"", errors)) if _fatal_message(errors) else []
     return frame + last_words(errors)
+
+
+class ErrorIdentity(NamedTuple):
+    """An exception's class and line, or else only the last words of a program."""
+
+    text: bytes
+    location: bytes = b""
+
+
+def identity_of(errors: bytes) -> ErrorIdentity:
+    """Returns what is equal for two occurrences of an error, given the end of stderr."""
+    message = _fatal_message(errors)
+    if not message:
+        return ErrorIdentity(b"".join(last_words(errors)))
+    traceback = _TRACEBACK.findall(_IGNORED.sub(b"", errors))[-1]
+    frame = _script_frame(traceback) or traceback.splitlines()[1:]
+    return ErrorIdentity(message[0].partition(b":")[0], b"".join(frame))
 
 
 def origin_of(message: str) -> str | None:

@@ -5,7 +5,7 @@ import signal
 from collections.abc import Sequence
 
 from tf_syncdist.cluster.departures import Departure
-from tf_syncdist.cluster.launcher.task import Task
+from tf_syncdist.cluster.launcher.task import Place, Task
 
 
 def fatal_failures(failed: Sequence[Task], tasks: Sequence[Task]) -> list[Task]:
@@ -34,26 +34,56 @@ def finishers(tasks: Sequence[Task]) -> list[Departure]:
     ]
 
 
+def has_chief_finished(tasks: Sequence[Task]) -> bool:
+    return any(departure.is_chief for departure in finishers(tasks))
+
+
 def lacks_chief(tasks: Sequence[Task]) -> bool:
     """Returns whether workers have finished their scripts, but none of them as the chief."""
-    departures = finishers(tasks)
-    return bool(departures) and not any(departure.is_chief for departure in departures)
+    return bool(finishers(tasks)) and not has_chief_finished(tasks)
+
+
+def hosts_to_give_up(tasks: Sequence[Task], is_stopping: bool) -> set[Place]:
+    """Returns the hosts that are down, once the job has finished or the others have saved."""
+    hosts = {task.place for task in tasks if task.place is not None}
+    down = {host for host in hosts if host.is_down}
+    is_saving = any(t.task_type == "worker" and t.running and t.place not in down for t in tasks)
+    is_over = has_chief_finished(tasks) or (is_stopping and not is_saving)
+    # If all hosts are down, the launcher may have lost its own network.
+    return down if is_over and down != hosts else set()
 
 
 def late_restarts(workers: Sequence[Task]) -> list[Task]:
-    """Returns the workers that are being restarted although all others have finished."""
+    """Returns the workers that are being restarted although the job has finished."""
     departures = finishers(workers)
     absent = {address for one in departures if one.is_chief for address in one.absent}
     remaining = [task for task in workers if task.goes_on and not task.is_abandoned]
     are_late = all(
         not task.running or (task.restarts and task.address in absent) for task in remaining
     )
-    return remaining if departures and are_late else []
+    if departures and are_late:
+        return remaining
+    return [task for task in remaining if task.lost] if has_chief_finished(workers) else []
+
+
+def futile_restarts(workers: Sequence[Task]) -> list[Task]:
+    """Returns the restarts that would wait in vain, because a new job needs a failed worker."""
+    remaining = [task for task in workers if task.goes_on and not task.is_abandoned]
+    departures = [task.last_departure for task in workers]
+    has_gap = any(task.failed and not task.goes_on for task in workers)
+    if not (has_gap and any(one.needs_all_workers for one in departures)):
+        return []
+    # If all workers have left together, a restarted one has had no peer to restore from.
+    steps = [0 if one.has_finished else one.step for one in departures]
+    have_left_together = 0 < min(steps) >= max(steps) - 1
+    return remaining if have_left_together or not any(task.is_up for task in remaining) else []
 
 
 def _was_survived(task: Task, departures: Sequence[Departure]) -> bool:
     if not any(departure.is_chief for departure in departures):
         return False
+    if task.lost and any(task.address in departure.finished for departure in departures):
+        return True
     if task.departure and task.departure.step:
         is_early = task.departure.step < max(departure.step for departure in departures)
         # A failing `sys.exit` outside of `fit` looks like the script's end, and cuts the job short.

@@ -4,9 +4,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 
 from tf_syncdist.cluster.agent.protocol import HEARTBEAT_SECONDS
 from tf_syncdist.cluster.launcher.task import Task
-from tf_syncdist.cluster.remote.remote_host import RemoteHost
-
-_WARNING_SECONDS = 8.0
+from tf_syncdist.cluster.remote.remote_host import DOWN_SECONDS, RemoteHost
 
 
 def consequence(lost: Collection[int], remaining: Collection[int], has_ps: bool = False) -> str:
@@ -35,12 +33,17 @@ class HostMonitor:
     def __init__(self, hosts: Sequence[RemoteHost], timeout_seconds: float) -> None:
         self._hosts = hosts
         self._timeout_seconds = timeout_seconds
-        self._warning_seconds = min(_WARNING_SECONDS, 0.8 * timeout_seconds)
+        self._warning_seconds = min(DOWN_SECONDS, 0.8 * timeout_seconds)
         self._reported: set[RemoteHost] = set()
+        self._down: set[RemoteHost] = set()
         self._reattachments: dict[RemoteHost, int] = {}
 
     def poll(self) -> Iterator[str]:
         """Yields a log line for each change since the previous call."""
+        down = {host for host in self._hosts if host.is_down}
+        for host in down ^ self._down:
+            host.announce_state(host in down)
+        self._down = down
         busy = [host for host in self._hosts if host.running_tasks]
         self._reported &= set(busy)
         for host in busy:

@@ -6,16 +6,20 @@ import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent import futures
 
+from tf_syncdist.cluster import failed_tasks
 from tf_syncdist.cluster.agent import boot, protocol
 from tf_syncdist.cluster.launcher.task import Task
 from tf_syncdist.cluster.ports import is_own
 from tf_syncdist.cluster.remote.host_list import HostSpec
-from tf_syncdist.cluster.remote.remote_process import RemoteProcess
+from tf_syncdist.cluster.remote.remote_process import UNRESPONSIVE, RemoteProcess
 from tf_syncdist.cluster.remote.ssh import ssh_command
 from tf_syncdist.cluster.remote.ssh.channel import Channel, HostLostError
 
 PROMPT_SECONDS = 120.0
 """How long the user has to answer ssh's prompts; sshd's default LoginGraceTime."""
+
+DOWN_SECONDS = 8.0
+"""A host counts as down after this long without a heartbeat."""
 
 
 def is_local(spec: HostSpec) -> bool:
@@ -71,6 +75,11 @@ class RemoteHost:
     def is_logged_in(self) -> bool:
         """Whether the latest login has succeeded."""
         return self.channel.facts.done() and self.channel.facts.exception() is None
+
+    @property
+    def is_down(self) -> bool:
+        is_connected = self.is_logged_in and not self.channel.lost
+        return not is_connected or self.channel.silent_seconds > DOWN_SECONDS
 
     @property
     def facts(self) -> boot.HostFacts:
@@ -164,6 +173,17 @@ class RemoteHost:
         )
         for host in self._job_hosts:
             host._send_job_state(announcement)
+
+    def announce_state(self, is_down: bool) -> None:
+        """Notifies the tasks of all hosts that this host is down, or up again."""
+        state = failed_tasks.HOST_DOWN if is_down else failed_tasks.HOST_UP
+        for process in self._processes.values():
+            for host in self._job_hosts:
+                host._send_job_state(protocol.AnnounceFailure(process.task.address, state, False))
+
+    def give_up(self) -> None:
+        if not self.channel.lost:
+            self.channel.drop(UNRESPONSIVE)
 
     def _send_job_state(self, command: protocol.Command) -> None:
         self._job_state.append(command)

@@ -17,6 +17,9 @@ from tf_syncdist.cluster.remote.ssh.channel import Channel
 LOST_STATUS = 255
 """The exit status of a task whose host was lost. ssh uses the same for its own errors."""
 
+UNRESPONSIVE = "the host does not respond"
+"""Why the launcher has given up a connection before its timeout."""
+
 _POLL_SECONDS = 0.01
 _KILL_SECONDS = 5.0
 _BLOCKED_SECONDS = 1.0
@@ -60,7 +63,7 @@ class RemoteProcess:
         is_unresponsive = self._channel.silent_seconds > _KILL_SECONDS
         if signum == signal.SIGKILL and (is_unresponsive or not self._channel.is_ready):
             # The agent stops the task when it misses the launcher's heartbeats.
-            self._channel.drop("the host does not respond")
+            self._channel.drop(UNRESPONSIVE)
 
     def close(self) -> None:
         if self.poll() is None:

@@ -62,7 +62,7 @@ def run[ResultT](
         killed or lost while the others finished training, or that `sys.exit(0)` has ended.
 
     Raises:
-        Exception: The first exception that `fn` raises on a worker with no restarts left. Its
+        Exception: The first exception that `fn` raises on a worker that is not restarted. Its
             `__cause__` has the worker's traceback. The other workers are stopped.
         JobFailedError: If the job cannot start, or fails without an exception from `fn`, as when a
             worker exits with an error code.
@@ -107,9 +107,9 @@ def run[ResultT](
         results = [files.enter_context(unnamed_files.create()) for _ in range(count)]
         raised: list[int] = []
 
-        def has_raised() -> bool:
+        def has_raised(wanted: ResultKind = ResultKind.RAISED) -> bool:
             kinds = enumerate(map(records.result_kind, results))
-            raised.extend(i for i, kind in kinds if kind is ResultKind.RAISED and i not in raised)
+            raised.extend(i for i, kind in kinds if kind is wanted and i not in raised)
             return bool(raised)
 
         ended = run_launcher(
@@ -119,7 +119,8 @@ def run[ResultT](
             should_stop=has_raised,
             interrupt_seconds=INTERRUPT_SECONDS if options.get("grace_seconds") is None else 0.0,
         )
-        if has_raised():
+        # A launcher that has found a bug fails the job although restarts are left.
+        if has_raised() or (ended.status == 1 and has_raised(ResultKind.RETRIED)):
             errors = [_load_error(index, results[index]) for index in raised]
             # Errors of this package are often only a consequence of another worker's failure.
             raise next((e for e in errors if not _is_consequence(e)), errors[0])
@@ -192,7 +193,7 @@ def _is_library_directory(entry: str, prefixes: Sequence[str]) -> bool:
 
 
 def _load_result(file: IO[bytes]) -> Any:
-    if records.result_kind(file) is None:
+    if records.result_kind(file) is not ResultKind.RETURNED:
         return None
     return serialization.loads(records.read_result(file))
 

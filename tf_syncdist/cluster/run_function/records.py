@@ -26,11 +26,13 @@ class ResultKind(enum.IntEnum):
     """What a result file holds.
 
     `RETURNED` is followed by the serialized value. `RAISED` is followed by a line of JSON with
-    the traceback, and by the serialized exception if it has a serialized form.
+    the traceback, and by the serialized exception if it has a serialized form. `RETRIED` is
+    like `RAISED`, but the worker has restarts left.
     """
 
     RETURNED = 1
     RAISED = 2
+    RETRIED = 3
 
 
 def write_result(path: str, kind: ResultKind, data: bytes) -> None:

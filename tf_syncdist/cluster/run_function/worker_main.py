@@ -29,8 +29,9 @@ def main() -> None:
         except Exception as error:
             if advice := remedies.input_advice(repr(error)):
                 print(f"tf_syncdist: {advice}", file=sys.stderr)
-            if not will_restart():
-                records.write_result(result_path, ResultKind.RAISED, _serialize_error(error))
+            kind = ResultKind.RETRIED if will_restart() else ResultKind.RAISED
+            records.write_result(result_path, kind, _serialize_error(error))
+            if kind is ResultKind.RAISED:
                 # The caller shows the traceback. The exception must still end this process,
                 # because that is how the strategy learns that the worker has failed.
                 sys.excepthook = lambda *_: None
