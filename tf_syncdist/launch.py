@@ -6,7 +6,7 @@ usage: python -m tf_syncdist.launch --num_workers=N [options] SCRIPT [arguments]
   --num_workers=N      how many processes run the script; 2:6 for an elastic job
   --hosts=A,B:2        run one worker on host A and two on B, over ssh
   --hostfile=FILE      read the hosts from a file, with lines like `B slots=2`
-  --copy               send the project folder to these hosts
+  --copy               send the project folder to these hosts, and fetch the results
   --env=A,B            forward these environment variables to them, too
   --log_dir=DIR        keep a log there, for tf-syncdist status, logs and stop
   --detach             run the job in the background
@@ -59,6 +59,12 @@ flags.DEFINE_boolean(
     "Whether to send the project folder to the hosts. Environments, secrets and files that Git "
     "ignores are left out. A file that is newer on a host is kept, and nothing is deleted. "
     "Modules that the script imports are always sent, but never the whole home directory.",
+)
+flags.DEFINE_boolean(
+    "fetch",
+    True,
+    "Whether --copy fetches the files that have changed in the project folder of a chief's host, "
+    "except backups, into a new folder below tf_syncdist_results when the job ends.",
 )
 flags.DEFINE_string(
     "workdir", "", "Working directory on the other hosts. Default: the current directory's path."
@@ -121,8 +127,8 @@ flags.DEFINE_boolean("stop_on_failure", False, "Whether to stop all tasks when o
 flags.DEFINE_integer(
     "max_restarts",
     0,
-    "Maximum number of restarts per failed task, with a backoff from 0.5 to 30 s. "
-    "TF_SYNCDIST_RESTARTS holds the task's restart count.",
+    "Maximum number of restarts per failed task, with a backoff from 0.5 to 30 s. A bug ends "
+    "the job instead. TF_SYNCDIST_RESTARTS holds the task's restart count.",
     lower_bound=0,
 )
 flags.DEFINE_float(

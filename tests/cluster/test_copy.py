@@ -1,20 +1,26 @@
 """`--copy`: what it selects, what it keeps, and what it says."""
 
+import contextlib
 import os
+import re
 import shutil
 import subprocess
+import tempfile
 import time
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from tf_syncdist.cluster.agent.protocol import ExistingFile, FileInfo
 from tf_syncdist.cluster.launcher.arguments import LaunchError
+from tf_syncdist.cluster.remote.download import stays_inside
 from tf_syncdist.cluster.remote.files.file_selection import select_files
 from tf_syncdist.cluster.remote.files.project import Project
 from tf_syncdist.cluster.remote.files.upload import may_replace
 
 from .ssh_hosts import SshHosts, SshLaunch
+from .waiting import wait_until
 
 pytestmark = pytest.mark.timeout(200)
 needs_git = pytest.mark.skipif(shutil.which("git") is None, reason="git is not installed")
@@ -153,6 +159,93 @@ def test_copy_sends_the_project_and_keeps_newer_files(hosts: SshHosts, tmp_path:
         "uncommitted.py": "mine",
     }
     assert {name: (remote / name).read_text() for name in expected} == expected
+
+
+@pytest.mark.parametrize(
+    ("path", "target", "is_safe"),
+    [
+        ("runs/model.keras", "", True),
+        ("latest", "runs/1", True),
+        ("../model.keras", "", False),
+        ("/model.keras", "", False),
+        ("", "", False),
+        ("latest", "runs/../..", False),
+        ("latest", "/runs", False),
+    ],
+)
+def test_no_result_leaves_its_folder(path: str, target: str, is_safe: bool) -> None:
+    assert stays_inside(FileInfo(path, 0, 0, 0o644, target)) == is_safe
+
+
+# Worker 0 is the chief until it is killed, then worker 1.
+WRITES_RESULTS = """
+    import json, os, signal, sys
+    from pathlib import Path
+    from tf_syncdist.cluster import departures
+    index = json.loads(os.environ["TF_CONFIG"])["task"]["index"]
+    Path("log.csv").write_text(f"worker {index}")
+    if index == 0:
+        os.kill(os.getpid(), signal.SIGKILL)
+    if index == 1:
+        Path("out").mkdir()
+        Path("out/model.keras").write_bytes(bytes(range(256)) * 50_000)
+        Path("out/empty").touch()
+        Path("out/backup-00000001-e314f3d2.npz").touch()
+        Path("latest").symlink_to("out")
+        Path("outside").symlink_to("..")
+    if index == 2 and sys.argv[1:]:
+        open(sys.argv[1])
+    departures.record(step=5, is_chief=index == 1, chiefs=[1], missed_workers=[])
+"""
+
+
+@contextlib.contextmanager
+def own_disks(hosts: SshHosts, project: Path) -> Iterator[str]:
+    """Gives hosts 1 to 3 an empty project folder each, and yields the flag that lists them."""
+    with contextlib.ExitStack() as mounts:
+        for host in (1, 2, 3):
+            disk = Path(tempfile.mkdtemp(dir=project.parent))
+            mounts.enter_context(hosts.mounted(host, disk, project))
+        yield f"--hosts={','.join(hosts.addresses[1:])}"
+
+
+def test_the_files_of_all_chiefs_come_back(hosts: SshHosts, tmp_path: Path) -> None:
+    project = write(tmp_path / "project", {"log.csv": "mine", "data": "unchanged"})
+    with own_disks(hosts, project) as listed:
+        job = SshLaunch(hosts, project, WRITES_RESULTS, listed, "--copy", "--detach", "script.py")
+        assert job.wait() == 0, job.text
+        log = project / "tf_syncdist_logs" / "tf_syncdist.log"
+        wait_until(lambda: "exiting with status" in log.read_text(), 100)
+    (results,) = (project / "tf_syncdist_results").iterdir()
+    *_, last, end = log.read_text().splitlines()
+    assert end.endswith("status 0") and last.endswith(f"the results are in {results}")
+    assert "leads out of its folder: outside" in log.read_text()
+    files = {str(p.relative_to(results)): p.read_bytes() for p in results.rglob("*") if p.is_file()}
+    assert files == {
+        "log.csv": b"worker 1",
+        "out/model.keras": bytes(range(256)) * 50_000,
+        "out/empty": b"",
+        "former-chief-0/log.csv": b"worker 0",
+    }
+    assert os.readlink(results / "latest") == "out" and not (results / "outside").is_symlink()
+    assert (project / "log.csv").read_text() == "mine"
+    assert not any("results" in file.path for file in select_files(project).files)
+
+
+def test_results_that_do_not_arrive_fail_the_job_unless_it_has_nofetch(
+    hosts: SshHosts, tmp_path: Path
+) -> None:
+    project = write(tmp_path / "project", {"tf_syncdist_results": "not a folder"})
+    with own_disks(hosts, project) as listed:
+        job = SshLaunch(hosts, project, WRITES_RESULTS, listed, "--copy", "script.py")
+        assert job.wait() == os.EX_IOERR, job.text
+    assert re.search(f"could not fetch from {hosts.addresses[2]}:{project}: .*log.csv", job.text)
+    with own_disks(hosts, project) as listed:
+        flags = (listed, "--copy", "--nofetch", "script.py", "config.yaml")
+        job = SshLaunch(hosts, project, WRITES_RESULTS, *flags)
+        job.wait()
+    assert "could not fetch" not in job.text and "chief_first" not in job.text
+    assert f"a file is missing on {hosts.addresses[3]}. --copy sends" in job.text
 
 
 def test_a_full_disk_is_named_and_leaves_no_partial_file(hosts: SshHosts, tmp_path: Path) -> None:

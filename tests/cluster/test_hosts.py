@@ -240,6 +240,44 @@ def test_a_host_that_stays_down_is_awaited_until_no_other_worker_runs(
     assert job.text.count("when its host answers again") == 3
 
 
+# Stands for a job whose chief finishes at the file `end`, or saves on SIGTERM.
+ENDS = """
+    import json, os, signal, sys, time
+    from tf_syncdist.cluster import departures, failed_tasks
+    config = json.loads(os.environ["TF_CONFIG"])
+    index, lost = config["task"]["index"], config["cluster"]["worker"][0]
+    def save(*_):
+        departures.record(checkpoint=f"backup-{index}.npz", checkpoint_position="epoch 2, step 7")
+        sys.exit(143)
+    signal.signal(signal.SIGTERM, save)
+    print("life")
+    while not (os.path.exists("end") and failed_tasks.is_host_down(lost)):
+        time.sleep(0.02)
+    departures.record(step=5, is_chief=index == 1)
+    while index != 1 and not failed_tasks.how_it_failed(lost):
+        time.sleep(0.02)
+"""
+
+
+@pytest.mark.parametrize("is_stopped", [False, True])
+def test_the_end_of_a_job_does_not_wait_for_a_lost_host(
+    hosts: SshHosts, tmp_path: Path, is_stopped: bool
+) -> None:
+    # Both deadlines are beyond that of the test.
+    flags = ("--host_timeout_seconds=900", "--grace_seconds=900", "--max_restarts=9", "script.py")
+    job = SshLaunch(hosts, tmp_path, ENDS, f"--hosts={','.join(hosts.addresses[1:])}", *flags)
+    job.wait_for("life", 3)
+    hosts.hosts.cut(1)
+    hosts.kill_started_processes(1)
+    if is_stopped:
+        job.interrupt(signal.SIGTERM)
+        assert job.wait() == 143, job.text
+        assert job.text.endswith(f"backup-2.npz on {hosts.addresses[3]} (epoch 2, step 7)\n")
+    else:
+        (tmp_path / "end").touch()
+        assert job.wait() == 0 and "job finished with 2 of 3 workers" in job.text, job.text
+
+
 # Each worker needs a moment after SIGTERM, and prints more than a pipe holds meanwhile.
 SAVES = """
     import json, os, signal, sys, tempfile, time

@@ -115,11 +115,20 @@ def test_local_workers_survive_a_kill_and_resume(project: Path) -> None:
     assert not [*project.rglob("backup-*")] and "cleanup" not in job.text, job.text
 
 
-def test_three_hosts(hosts: SshHosts, project: Path) -> None:
-    aliases = enumerate(hosts.addresses, start=1)
+def test_three_hosts(
+    hosts: SshHosts, project: Path, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    aliases = enumerate(hosts.addresses[1:], start=1)
     hosts.configure("".join(f"Host node{i}\n  HostName {address}\n" for i, address in aliases))
     assert REMOTE[:3] == ["python", "-m", "tf_syncdist.launch"]
-    job = SshLaunch(hosts, project, "", *REMOTE[3:], environment=forking_variables())
-    assert job.wait(START_SECONDS) == 0, job.text
-    _check_training(job.text, project, 3)
-    assert not [*project.rglob("backup-*")] and "cleanup" not in job.text, job.text
+    disks = tmp_path_factory.mktemp("disks")
+    with contextlib.ExitStack() as mounts:
+        for host in (1, 2, 3):
+            mounts.enter_context(hosts.mounted(host, disks / str(host), project))
+        job = SshLaunch(hosts, project, "", *REMOTE[3:], environment=forking_variables())
+        assert job.wait(START_SECONDS) == 0, job.text
+    results = Path(job.text.splitlines()[-1].removeprefix("[launcher] the results are in "))
+    assert results.parent == project / "tf_syncdist_results", job.text
+    _check_training(job.text, results, 3)
+    assert (results / "digits.keras").read_bytes() == (disks / "1" / "digits.keras").read_bytes()
+    assert not [*disks.rglob("backup-*")] and "cleanup" not in job.text, job.text

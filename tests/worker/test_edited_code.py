@@ -157,7 +157,8 @@ def test_a_job_with_a_refused_worker_0_warns_and_saves_on_sigterm(tmp_path, proj
         job.wait_for("job", "slow step")
         launcher.send_signal(signal.SIGTERM)
         job.wait(500, {"job": 128 + signal.SIGTERM})
-    assert "received SIGTERM and saved" in job.text("job")
+    (saved,) = re.findall(r"received SIGTERM and saved (\S+)", job.text("job"))
+    assert re.search(rf"Latest checkpoint: {saved} \(epoch \d+, step \d+\)", job.text("job"))
     assert "worker 0 is now the chief" not in job.text("job")
     assert "SIGKILL to" not in job.text("job")
 

@@ -115,6 +115,7 @@ class Departure:
         finished: Addresses of the workers that had finished their scripts when the job ended.
         checkpoint: The path of the latest checkpoint that it has written.
         checkpoint_position: The epoch and the step at which that checkpoint resumes.
+        chiefs: The workers that it has seen become the chief.
     """
 
     step: int = 0
@@ -137,12 +138,13 @@ class Departure:
     finished: list[str] = dataclasses.field(default_factory=list)
     checkpoint: str = ""
     checkpoint_position: str = ""
+    chiefs: list[int] = dataclasses.field(default_factory=list)
 
 
 _recorded: dict[str, Any] = {}
 _lock = threading.RLock()
 # The fields that outlive a strategy's job.
-_OF_SCRIPT = {"saved", "has_nan", "left_out", "checkpoint", "checkpoint_position"}
+_OF_SCRIPT = {"saved", "has_nan", "left_out", "checkpoint", "checkpoint_position", "chiefs"}
 
 
 def is_collected() -> bool:
@@ -162,6 +164,10 @@ def record_save(path: str) -> None:
     """Adds a path to `Departure.saved`."""
     earlier = [one for one in _recorded.get("saved", ()) if one != path]
     record(saved=[*earlier, path][-_MAX_SAVED:])
+
+
+def record_chief(worker: int) -> None:
+    record(chiefs=sorted({*_recorded.get("chiefs", ()), worker}))
 
 
 def record_examples(left_out: str, missed_workers: list[int]) -> None:

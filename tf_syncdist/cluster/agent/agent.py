@@ -17,7 +17,7 @@ from collections.abc import Callable
 from typing import IO, NamedTuple, NoReturn, assert_never, cast
 
 from tf_syncdist.cluster import failed_tasks, machine_gpus, result_list, unnamed_files
-from tf_syncdist.cluster.agent import cleanup, file_receiver, probes, protocol
+from tf_syncdist.cluster.agent import cleanup, file_receiver, file_sender, probes, protocol
 from tf_syncdist.cluster.agent.launcher_link import LauncherLink
 from tf_syncdist.cluster.agent.task_runner import TaskRunner
 from tf_syncdist.cluster.child_process import guard
@@ -138,8 +138,10 @@ class Agent:
         match message:
             case protocol.AllowReattach():
                 self._link.listen(message.socket_name)
-            case protocol.AgentCall(request=protocol.FetchStatus() | protocol.ProbePorts()):
-                # These wait for the network, possibly while tasks run.
+            case protocol.AgentCall(
+                request=protocol.FetchStatus() | protocol.ProbePorts() | protocol.ListChanges()
+            ):
+                # These wait for the network or the disk, possibly while tasks run.
                 threading.Thread(target=self._answer, args=(message,), daemon=True).start()
             case protocol.AgentCall():
                 self._answer(message)
@@ -185,6 +187,10 @@ class Agent:
             case protocol.WriteFile():
                 self._receiver.write(request)
                 return None
+            case protocol.ListChanges():
+                return list(file_sender.changed_files(request.folder, request.since_ns))
+            case protocol.ReadFile():
+                return file_sender.read_chunk(request)
             case protocol.Prepare():
                 return self._prepare(request)
             case protocol.ProbePorts():
@@ -216,6 +222,7 @@ class Agent:
             gpu_count=gpu_count,
             python=sys.executable,
             aggregator_command=program("tf_syncdist.aggregator"),
+            time_ns=file_sender.file_system_time(os.curdir),
         )
 
     def _append_to_shared_file(self, command: protocol.AppendToSharedFile) -> None:

@@ -97,6 +97,23 @@ class WriteFile(AgentRequest[None]):
 
 
 @dataclass(frozen=True)
+class ListChanges(AgentRequest[list[FileInfo]]):
+    """Asks for the files that have changed since `Prepared.time_ns`."""
+
+    folder: str
+    since_ns: int
+
+
+@dataclass(frozen=True)
+class ReadFile(AgentRequest[bytes]):
+    """Asks for the chunk of a file that starts at `offset`."""
+
+    folder: str
+    path: str
+    offset: int
+
+
+@dataclass(frozen=True)
 class Prepared:
     """The resources of a host for this job.
 
@@ -110,6 +127,7 @@ class Prepared:
         gpu_count: Number of GPUs found.
         python: Path of the interpreter.
         aggregator_command: Command that runs the aggregator.
+        time_ns: The current time of the working directory's file system.
     """
 
     ports: list[int]
@@ -121,6 +139,7 @@ class Prepared:
     gpu_count: int
     python: str
     aggregator_command: list[str]
+    time_ns: int
 
 
 @dataclass(frozen=True)
@@ -164,7 +183,9 @@ class FetchStatus(AgentRequest[HttpResponse]):
     path: str
 
 
-AnyRequest = StatFiles | HashFiles | WriteFile | Prepare | ProbePorts | FetchStatus
+AnyRequest = (
+    StatFiles | HashFiles | WriteFile | ListChanges | ReadFile | Prepare | ProbePorts | FetchStatus
+)
 
 
 @dataclass(frozen=True)

@@ -155,6 +155,8 @@ class LaunchedJob:
     """Begins to look for machines that were added, and returns whether there are any."""
     on_end: Callable[[int, str, bool], None] = lambda status, summary, has_nan: None
     """See `JobObserver.on_end`."""
+    fetch: Callable[[Sequence[Task], Callable[[], bool]], tuple[str, bool]] | None = None
+    """See `Download.run`."""
 
     def __post_init__(self) -> None:
         self.tasks = list(self.tasks)
@@ -191,6 +193,12 @@ class LaunchedJob:
                     task.close()
             status, summary = self._conclude()
             self._clean_up_backups(status)
+            if self.fetch is not None:
+                results, is_complete = self.fetch(self._workers, self._is_interrupted)
+                for line in results.splitlines():
+                    self.relay.say(line)
+                summary = f"{summary}\n{results}".rstrip()
+                status = status or (0 if is_complete else os.EX_IOERR)
             self.on_end(status, summary, verdict.ends_with_nan(self._workers))
             self._drain()
         return status
@@ -454,7 +462,7 @@ class LaunchedJob:
             for task in tasks:
                 task.start(self.watchdog, self.relay, 1, 0, self.clock())
             while any(task.running for task in tasks) and self.clock() < deadline:
-                if {*self._received} & {*_STOP_SIGNALS}:
+                if self._is_interrupted():
                     break
                 self._give_up_hosts()
                 for task in tasks:
@@ -468,6 +476,10 @@ class LaunchedJob:
                 "the cleanup of the backups has not completed on every host. Those that the "
                 "chief has set aside stay on the storage, and the next run trains again"
             )
+
+    def _is_interrupted(self) -> bool:
+        """Returns whether a stop signal has arrived since the tasks ended."""
+        return any(signum in _STOP_SIGNALS for signum in self._received)
 
     def _drain(self) -> None:
         """Waits until the tasks' remaining output is written, or a stop signal arrives."""

@@ -123,6 +123,7 @@ class Task:
         host_failed_at: When its host failed, if that has ended its latest start; see `Failure`.
         launched_at: When its host's agent created the process of its latest start, if it did.
         awaits_host: Whether its logins have failed for longer than a reboot takes.
+        chiefs: The `Departure.chiefs` of all its processes.
     """
 
     task_type: str
@@ -147,6 +148,7 @@ class Task:
     awaits_host: bool = False
     has_program_error: bool = False
     was_restarted_after_error: bool = False
+    chiefs: set[int] = dataclasses.field(default_factory=set)
     _started_at: float = 0.0
     _budget: RestartBudget = dataclasses.field(default_factory=RestartBudget)
 
@@ -261,6 +263,7 @@ class Task:
         if self.returncode is None:
             return False
         relay.end(self.name)
+        self.chiefs.update(self.last_departure.chiefs)
         if self.is_abandoned and self.departure and self.departure.refusal:
             # It was not too late. It has kept its aggregator running, and was about to raise.
             self.returncode, self.has_program_error = 1, True

@@ -43,6 +43,17 @@ def lacks_chief(tasks: Sequence[Task]) -> bool:
     return bool(finishers(tasks)) and not has_chief_finished(tasks)
 
 
+def chiefs_by_host(workers: Sequence[Task]) -> list[Task]:
+    """Returns one worker for each host that has had a chief, starting with the last chief."""
+    indices = {0}.union(*(task.chiefs for task in workers))
+    chiefs = [task for task in workers if task.index in indices or task.last_departure.is_chief]
+    chiefs.sort(
+        key=lambda task: (has_chief_finished([task]), task.last_departure.step, -task.index)
+    )
+    last_on = {task.place: task for task in chiefs}
+    return [task for task in reversed(chiefs) if last_on[task.place] is task]
+
+
 def hosts_to_give_up(tasks: Sequence[Task], is_stopping: bool) -> set[Place]:
     """Returns the hosts that are down, once the job has finished or the others have saved."""
     hosts = {task.place for task in tasks if task.place is not None}

@@ -23,6 +23,7 @@ from tf_syncdist.cluster.machine_gpus import VISIBLE_VARIABLE
 from tf_syncdist.cluster.ports import STATUS_PROXY_VARIABLE
 from tf_syncdist.cluster.remote import addresses, certificates, host_list, remote_tasks, variables
 from tf_syncdist.cluster.remote.additions import Additions
+from tf_syncdist.cluster.remote.download import Download
 from tf_syncdist.cluster.remote.failed_checks import abbreviate
 from tf_syncdist.cluster.remote.files.project import Project
 from tf_syncdist.cluster.remote.host_list import HostList, HostSpec
@@ -120,6 +121,8 @@ def launch(
 
         job = LaunchedJob(tasks, relay, watchdog, options, first_workers, on_end=observer.on_end)
         job.news, job.look_for_more = poll_hosts, additions.connect
+        if options.copy and options.fetch:
+            job.fetch = Download(project, relay.say).run
         observer.on_start(RunningJob(job.tasks, link, proxy.fetch), relay.console)
         return job.run()
 

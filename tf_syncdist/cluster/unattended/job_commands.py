@@ -164,6 +164,9 @@ def _logs(directory: Path, tail: int | None, follow: bool) -> None:
 
 def _stop(directory: Path) -> None:
     record = _read(directory)
+    reader = LogReader(directory)
+    # Skip the existing lines, which include those of earlier jobs.
+    collections.deque(reader.new_lines(), 0)
     seconds = _ask(directory, record, STOP_REQUEST)
     if seconds is None:
         _print(["The job is not running.", *_describe_end(_read(directory))])
@@ -171,6 +174,9 @@ def _stop(directory: Path) -> None:
     _print([f"Stopping the job; its tasks have {seconds:g} s to save."])
     deadline = time.monotonic() + seconds + _STOP_MARGIN_SECONDS
     while log_directory.is_listening(record):
+        if progress := [line for line in reader.new_lines() if b"[launcher] fetching " in line]:
+            _write(progress[-1:])
+            deadline = max(deadline, time.monotonic() + _STOP_MARGIN_SECONDS)
         if time.monotonic() > deadline:
             raise _CommandError("The job has not ended in time. See `tf-syncdist status`.")
         time.sleep(_POLL_SECONDS)

@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from tf_syncdist.cluster import failed_tasks
+from tf_syncdist.cluster import departures, failed_tasks
 from tf_syncdist.control.shard_config import MAX_SHARDS
 from tf_syncdist.errors import WaitTimeoutError
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
@@ -308,6 +308,8 @@ class Session(Reconnecting):
             # Who is proposed by a part of the job has not inherited anything yet.
             members = self.job_state.message.before or self.job_state.members
             before, self.chief = self.chief, min(members) if inherits else 0
+            if self.chief != before:
+                departures.record_chief(self.chief)
             if self.config.worker == self.chief != before and not self.is_leaving:
                 self.on_notice(
                     f"worker {self.chief} is now the chief (previously worker {before}); it prints "

@@ -3,7 +3,6 @@
 import dataclasses
 import fnmatch
 import os
-import re
 import shutil
 import subprocess
 import tempfile
@@ -11,9 +10,9 @@ from collections.abc import Collection, Sequence
 from pathlib import Path
 
 from tf_syncdist.cluster.agent.file_receiver import file_info
+from tf_syncdist.cluster.agent.file_sender import is_environment, is_never_copied
 from tf_syncdist.cluster.agent.protocol import FileInfo
 from tf_syncdist.cluster.launcher.arguments import LaunchError
-from tf_syncdist.cluster.remote.files.project import is_environment
 
 SECRET_PATTERNS = (
     *(".env", ".env.*", "*.env", ".envrc", ".netrc", ".pypirc", ".npmrc", ".git-credentials"),
@@ -22,12 +21,6 @@ SECRET_PATTERNS = (
     *("kaggle.json", "*credentials.json", "service?account*.json", "client_secret*.json"),
     *("secrets.json", "secrets.toml", "secrets.yaml", "secrets.yml"),
 )
-
-# These are left out without a mention.
-_METADATA = (".git", ".hg", ".svn", "__pycache__", ".ipynb_checkpoints")
-# So are the files of a log directory and of a running job's backups. A copied claim would look like
-# a shared directory.
-_OF_RUNNING_JOB = re.compile(r"backup-.*\.(claim|unfinished)|tf_syncdist\.(job|lock|log|log\.1)")
 
 _GIT_SECONDS = 120.0
 _LIST_IGNORED = ("ls-files", "-z", "--others", "--ignored", "--exclude-standard", "--directory")
@@ -60,9 +53,7 @@ def select_files(root: Path, required: Collection[str] = ()) -> FileSelection:
         if ".git" in names or (may_have_rules and not is_covered):
             ignored |= _ignored_by_git(folder, names)
             evaluated.append(folder)
-        for path in (folder / name for name in names if name not in _METADATA):
-            if _OF_RUNNING_JOB.fullmatch(path.name):
-                continue
+        for path in (folder / name for name in names if not is_never_copied(name)):
             relative = str(path.relative_to(root))
             if reason := _reason_to_leave_out(path, ignored):
                 if relative not in required:

@@ -7,6 +7,7 @@ import warnings
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+from tf_syncdist.cluster.agent.file_sender import is_environment
 from tf_syncdist.cluster.launcher.arguments import LaunchError
 
 # Bounds the search for Python files in a folder that also holds a dataset.
@@ -101,11 +102,6 @@ class Project:
                 if not name.startswith(".") and not is_environment(Path(directory, name))
             ]
         return found
-
-
-def is_environment(folder: Path) -> bool:
-    """Returns whether a folder is a virtual environment or a conda environment."""
-    return any(os.path.exists(folder / marker) for marker in ("pyvenv.cfg", "conda-meta"))
 
 
 def _is_too_broad(folder: Path) -> bool:

@@ -14,7 +14,7 @@ from tf_syncdist.cluster.launcher.arguments import LaunchError
 from tf_syncdist.cluster.remote.ssh.channel import Channel
 
 _BATCH_FILES = 1000
-_MAX_CHUNKS_IN_FLIGHT = 8
+MAX_CHUNKS_IN_FLIGHT = 8
 
 # Enough for a chunk on a link of 100 kbit/s, or for inspecting a batch on a network file system.
 _REPLY_SECONDS = 120.0
@@ -102,7 +102,7 @@ def send_files(channel: Channel, root: Path, folder: str, files: Sequence[FileIn
     for file in files:
         for request in _chunks(root, folder, file):
             in_flight.append(channel.call(request))
-            if len(in_flight) > _MAX_CHUNKS_IN_FLIGHT:
+            if len(in_flight) > MAX_CHUNKS_IN_FLIGHT:
                 in_flight.popleft().result(_REPLY_SECONDS)
     for reply in in_flight:
         reply.result(_REPLY_SECONDS)
