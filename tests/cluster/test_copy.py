@@ -177,15 +177,17 @@ def test_no_result_leaves_its_folder(path: str, target: str, is_safe: bool) -> N
     assert stays_inside(FileInfo(path, 0, 0, 0o644, target)) == is_safe
 
 
-# Worker 0 is the chief until it is killed, then worker 1.
+# Worker 0 is the chief until it is lost, then worker 1.
 WRITES_RESULTS = """
-    import json, os, signal, sys
+    import json, os, signal, sys, time
     from pathlib import Path
     from tf_syncdist.cluster import departures
     index = json.loads(os.environ["TF_CONFIG"])["task"]["index"]
     Path("log.csv").write_text(f"worker {index}")
     if index == 0:
-        os.kill(os.getpid(), signal.SIGKILL)
+        # The agent, so that the launcher has to log in again.
+        os.kill(os.getppid(), signal.SIGKILL)
+        time.sleep(100)
     if index == 1:
         Path("out").mkdir()
         Path("out/model.keras").write_bytes(bytes(range(256)) * 50_000)
@@ -219,6 +221,7 @@ def test_the_files_of_all_chiefs_come_back(hosts: SshHosts, tmp_path: Path) -> N
     (results,) = (project / "tf_syncdist_results").iterdir()
     *_, last, end = log.read_text().splitlines()
     assert end.endswith("status 0") and last.endswith(f"the results are in {results}")
+    assert f"fetching out/model.keras from {hosts.addresses[2]}: 13 MB" in log.read_text()
     assert "leads out of its folder: outside" in log.read_text()
     files = {str(p.relative_to(results)): p.read_bytes() for p in results.rglob("*") if p.is_file()}
     assert files == {

@@ -95,13 +95,14 @@ class Leaving:
             # A refused worker 0 will not return, and its aggregator exits with it.
             chief = set() if session.has_resignation else {0}
             awaited = chief.union(final_members if is_recent else ()) - {self._role.task_index}
+            # When the chief exits, the launcher gives up the hosts that are down.
+            has_chief_finished = end.is_chief or session.job_state.has_script_ended
             return {
                 worker
                 for worker, address in enumerate(self._role.workers if serves_restarts else ())
                 if worker in awaited
                 and not failed_tasks.how_it_failed(address)
-                # When the chief exits, the launcher gives up the hosts that are down.
-                and not (end.is_chief and failed_tasks.is_host_down(address))
+                and not (has_chief_finished and failed_tasks.is_host_down(address))
             }
 
         seconds = _STAY_SECONDS

@@ -27,6 +27,7 @@ _REPLY_SECONDS = 600.0
 # A host that was lost earlier gets one short login, because the job is waiting to end.
 _LOGIN_SECONDS = 5.0
 _POLL_SECONDS, _PROGRESS_SECONDS = 0.1, 5.0
+_LARGE_BYTES = 10_000_000
 
 
 def stays_inside(file: FileInfo) -> bool:
@@ -44,7 +45,7 @@ class Download:
         self._folder = ""
         self._fetched: set[FileInfo] = set()
         self._is_interrupted: Callable[[], bool] = lambda: False
-        self._progress, self._logged_at = "", time.monotonic()
+        self._progress, self._logged_at = "", 0.0
 
     def run(self, workers: Sequence[Task], is_interrupted: Callable[[], bool]) -> tuple[str, bool]:
         """Returns a summary, and whether all files of the last chief have arrived."""
@@ -89,6 +90,7 @@ class Download:
 
     def _list(self, host: RemoteHost) -> list[FileInfo]:
         self._progress = f"fetching the list of results from {host.name}"
+        self._logged_at = time.monotonic()
         request = protocol.ListChanges(self._source, host.prepared.time_ns)
         files = self._wait(host.channel.call(request))
         if refused := [file.path for file in files if not stays_inside(file)]:
@@ -113,6 +115,8 @@ class Download:
             raise AgentError("another result has that path", None)
         # Without the bits that would run a program as this user.
         own = FileInfo(file.path, file.size, file.mtime_ns, file.mode & 0o777, file.link_target)
+        if file.size >= _LARGE_BYTES:
+            self._log(f"fetching {file.path} from {host.name}: {file.size / 1e6:.0f} MB")
         with contextlib.closing(FileReceiver()) as receiver:
             receiver.write(protocol.WriteFile(folder, own, b"", True, is_last=not file.size))
             size = 0
