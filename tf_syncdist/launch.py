@@ -6,7 +6,7 @@ usage: python -m tf_syncdist.launch --num_workers=N [options] SCRIPT [arguments]
   --num_workers=N      how many processes run the script; 2:6 for an elastic job
   --hosts=A,B:2        run one worker on host A and two on B, over ssh
   --hostfile=FILE      read the hosts from a file, with lines like `B slots=2`
-  --copy               send the project folder to these hosts, and fetch the results
+  --copy               send the project folder there, and fetch the results
   --env=A,B            forward these environment variables to them, too
   --log_dir=DIR        keep a log there, for tf-syncdist status, logs and stop
   --detach             run the job in the background

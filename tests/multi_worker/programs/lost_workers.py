@@ -18,6 +18,10 @@ SCORES = [5.0, 1.0, 4.0, 3.0]
 # As between hosts, this one waits for the sums only after the step's graph has offered them.
 options = {"propagation": "auto"} if FAULT == "later step" else {}
 strategy = task.sync_replicas(**options)
+if FAULT in ("step", "later step"):
+    # As without a launcher, worker 1 does not learn that it could replace the aggregator.
+    del os.environ["TF_SYNCDIST_FAILED_TASKS"]
+    task.wait_less(strategy, 1.0)
 ME = strategy.worker_index
 keras.utils.set_random_seed(0)
 
