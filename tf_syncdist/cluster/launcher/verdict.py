@@ -78,7 +78,7 @@ def late_restarts(workers: Sequence[Task]) -> list[Task]:
 
 
 def futile_restarts(workers: Sequence[Task]) -> list[Task]:
-    """Returns the restarts that would wait in vain, because a new job needs a failed worker."""
+    """Returns the restarts that cannot succeed, because a new job needs a failed worker."""
     remaining = [task for task in workers if task.goes_on and not task.is_abandoned]
     departures = [task.last_departure for task in workers]
     has_gap = any(task.failed and not task.goes_on for task in workers)
