@@ -250,7 +250,7 @@ def make_strategy() -> Any:
             cutoff=parse_cutoff(FLAGS.cutoff),
             propagation=PROPAGATIONS.get(FLAGS.propagation),
             elastic=FLAGS.min_workers > 0,
-            min_workers=FLAGS.min_workers or 1,
+            min_workers=FLAGS.min_workers or None,
             max_workers=FLAGS.max_workers,
             record_trace=FLAGS.record_trace,
             timeout_seconds=FLAGS.timeout_seconds,

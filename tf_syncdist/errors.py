@@ -123,6 +123,15 @@ class ServiceError(SyncDistError, RuntimeError):
     is_rejection = False
 
 
+class MissingExamplesError(ServiceError):
+    """The job would have to leave out examples, because no remaining worker can compute them.
+
+    Either a worker that alone held them has failed and is not restarted, or its part does not fit
+    into another worker's memory. `BackupAndRestore` saves a checkpoint first if it can. See
+    "Input that other workers cannot take over" in docs/guarantees.md.
+    """
+
+
 class WaitTimeoutError(SyncDistError, TimeoutError):
     """A worker timed out while waiting for other workers; see `timeout_seconds`.
 

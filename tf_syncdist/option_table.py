@@ -42,7 +42,6 @@ class Trait(enum.Enum):
     # The script and its model.
     OWN_LOOP = "a custom loop, legacy Keras or a dataset that the script has distributed"
     OWN_DATA = "input that differs between workers"
-    FIXED_INPUT = "a divided source that continues across epochs and cannot be read again"
     SINGLE_BATCHES = "`train_on_batch`"
     STATEFUL = "`stateful=True`"
     FLOAT8 = "float8 layers"
@@ -126,7 +125,6 @@ TABLE: Mapping[Trait | Ability, Mapping[Trait, Rule]] = {
         Trait.NEW_WORKERS: _not_advised("only an elastic job admits new workers"),
         Trait.OWN_DATA: _not_advised(_OWN_SIZES),
         Trait.SINGLE_BATCHES: _not_advised("only `fit` changes the shares"),
-        Trait.FIXED_INPUT: _not_advised("a change of the shares reads the input again"),
     },
     Trait.CUTOFF_WITH_SHARES: {
         Trait.WHOLE_BATCHES: _refused(

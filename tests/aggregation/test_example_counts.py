@@ -32,11 +32,10 @@ def test_each_cause_is_counted_with_the_size_of_its_batch():
     ledger = ExampleLedger(4, 4)
     ledger.add_round(1, report(0), {1: LACKS, 2: (0.5, False), 3: WITHHELD}, present={0, 2, 3})
     ledger.add_round(1, report(1, size=10), {1: LACKS}, present={0, 2, 3})
-    ledger.add_omitted(0, report(0, cut_fraction=0.25))
     ledger.add_omitted(2, report(1, size=10, is_skipped=True))
     (count,) = counted(ledger)
-    assert count == ExampleCount(1, 106, late=12 + 2, absent=24 + 3, nonfinite=24, memory=6)
-    assert count.trained == 35 and ledger.counts[0].absent_workers == [1]
+    assert count == ExampleCount(1, 106, late=12 + 2, absent=24 + 3, nonfinite=24)
+    assert count.trained == 41 and ledger.counts[0].absent_workers == [1]
 
 
 @pytest.mark.parametrize("steps_per_update", [1, 3])
@@ -114,8 +113,8 @@ def test_accumulated_steps_count_with_their_own_sizes():
 def test_an_overflow_leaves_out_the_rest_of_its_batch(is_elastic, late):
     ledger = ExampleLedger(2, 2, is_elastic)
     ledger.add_round(1, report(0, has_overflowed=True), {1: LACKS}, [1])
-    ledger.add_omitted(0, report(0, has_overflowed=True, cut_fraction=0.5))
-    assert counted(ledger)[0][1:6] == (96, late, 0, 96 - late, 0)
+    ledger.add_omitted(0, report(0, has_overflowed=True, is_skipped=True))
+    assert counted(ledger)[0][1:5] == (96, late, 0, 96 - late)
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from .programs.interruption_grammar import BATCH_SIZE, OBSERVERS, PASS_STEPS, Draw
+from .programs.interruption_grammar import OBSERVERS, PASS_STEPS, Draw
 
 # An error of one step changes a rate by at least 1%.
 _TOLERANCE = 2e-4
@@ -55,11 +55,10 @@ class _Steps(NamedTuple):
     shares: np.ndarray
 
 
-def compare(draw: Draw, expected: Outcome, received: Outcome, absent: range) -> list[Difference]:
-    """Returns the differences. In the `absent` steps, a restarted worker's examples may lack."""
+def compare(draw: Draw, expected: Outcome, received: Outcome) -> list[Difference]:
     found: dict[tuple[str, str], list[int]] = {}
     for worker, final in received.finals.items():
-        for difference in _differences(draw, expected, final, absent):
+        for difference in _differences(draw, expected, final):
             found.setdefault(difference, []).append(worker)
     details = [(kind, f"{detail} (workers {workers})") for (kind, detail), workers in found.items()]
     epochs = range(draw.fits * draw.epochs_per_fit)
@@ -75,7 +74,7 @@ def compare(draw: Draw, expected: Outcome, received: Outcome, absent: range) -> 
 
 
 def _differences(
-    draw: Draw, expected: Outcome, final: Mapping[str, Any], absent: range
+    draw: Draw, expected: Outcome, final: Mapping[str, Any]
 ) -> Iterator[tuple[str, str]]:
     reference = expected.finals[0]
     count = min(reference["steps"], final["steps"])
@@ -84,7 +83,7 @@ def _differences(
         yield "learning rate", detail
     if detail := _first_mismatch(wanted.factors, steps.factors):
         yield "outside variable", detail
-    if wrong := _steps_with_wrong_examples(draw, expected, wanted.shares, steps.shares, absent):
+    if wrong := _steps_with_wrong_examples(draw, expected, wanted.shares, steps.shares):
         yield "examples", f"wrong in {len(wrong)} steps, first in {wrong[:_SHORT_LIST]}"
     for name, value in reference["results"].items():
         own = final["results"][name]
@@ -115,23 +114,17 @@ def _first_mismatch(wanted: np.ndarray, values: np.ndarray) -> str:
 
 
 def _steps_with_wrong_examples(
-    draw: Draw, expected: Outcome, wanted: np.ndarray, shares: np.ndarray, absent: range
+    draw: Draw, expected: Outcome, wanted: np.ndarray, shares: np.ndarray
 ) -> list[int]:
     # Without a seed, each job has its own order, so only whole passes can be compared.
     has_same_order = draw.seeded or not draw.shuffle or draw.data == "generator"
-    # The loss is a mean, so the remaining examples weigh more while a worker is absent.
-    min_examples = 1 if draw.option == "auto" else BATCH_SIZE - BATCH_SIZE // draw.workers
     wrong = []
     for steps in _passes(draw, expected):
         seen = np.zeros(wanted.shape[1], bool)
         for step in (step for step in steps if step <= len(shares)):
             own, allowed = shares[step - 1], wanted[step - 1] > 0
             used = own > 0
-            is_right = (
-                min_examples <= used.sum() <= allowed.sum()
-                if step in absent
-                else used.sum() == allowed.sum()
-            )
+            is_right = used.sum() == allowed.sum()
             is_right = is_right and np.allclose(own[used], 1 / used.sum(), _TOLERANCE)
             if not is_right or np.any(used & (~allowed if has_same_order else seen)):
                 wrong.append(step)

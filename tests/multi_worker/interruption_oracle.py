@@ -59,12 +59,14 @@ def _plan(draw: Draw, expected: Outcome) -> dict[str, Any]:
         step = min(step, last_release - 1)
     fit = expected.epochs[step] // draw.epochs_per_fit
     last_of_fit = max(s for s, e in expected.epochs.items() if e // draw.epochs_per_fit == fit)
+    # No other worker can compute the victim's whole batches, so the job waits for it.
+    absence = 0 if draw.option == "whole_batches" else draw.absence
     return {
         "interruption": draw.interruption,
         "victim": draw.victim,
         "fit": fit,
         "step": step,
-        "release": min(step + draw.absence, last_release, last_of_fit),
+        "release": min(step + absence, last_release, last_of_fit),
         "last_step_of_fit": last_of_fit,
     }
 
@@ -75,12 +77,9 @@ def _check_restart(
     _run_job(draw, folder, "job", restarts=1)
     survivor = 1 if draw.victim == 0 else 0
     received = _outcome(draw, folder, _epochs_by_step(folder, survivor))
-    if not (folder / "back").exists():
-        absent = range(plan["step"], sys.maxsize)
-        faults = [Difference("rejoin", "the restarted worker never trains")]
-    else:
-        absent, faults = range(plan["step"] + 1, int((folder / "back").read_text())), []
-    return faults + compare(draw, expected, received, absent)
+    is_back = (folder / "back").exists()
+    faults = [] if is_back else [Difference("rejoin", "the restarted worker never trains")]
+    return faults + compare(draw, expected, received)
 
 
 def _check_resume(
@@ -101,7 +100,7 @@ def _check_resume(
         detail = f"steps {min(repeated)} to {max(repeated)} were saved, but are trained again"
         faults.append(Difference("resume", detail))
     kept = {step: epoch for step, epoch in epochs.items() if step <= saved}
-    return faults + compare(draw, expected, _outcome(draw, folder, kept | resumed), range(0))
+    return faults + compare(draw, expected, _outcome(draw, folder, kept | resumed))
 
 
 def _start(draw: Draw, job: Processes, name: str, restarts: int = 0) -> None:

@@ -12,6 +12,7 @@ from unittest import mock
 
 from tf_syncdist.propagation.schedule_choice import ScheduleChooser
 
+from . import repeats
 from .drawn import drawn, hanging, with_cutoff
 from .faults import KINDS, STRANGE_KINDS
 from .job import Job, Result, Settings
@@ -88,6 +89,7 @@ def main() -> int:
     parser.add_argument("--drawn", action="store_true", help="draw all, as test_jobs.py does")
     parser.add_argument("--hanging", action="store_true", help="draw jobs with hung workers")
     parser.add_argument("--cutoffs", action="store_true", help="draw jobs with cutoffs")
+    parser.add_argument("--repeats", action="store_true", help="draw jobs that repeat rounds")
     args = parser.parse_args()
     settings = Settings(
         tuple(args.faults.split(",")),
@@ -109,6 +111,8 @@ def main() -> int:
         run_one = run_hanging
     if args.cutoffs:
         run_one = run_with_cutoff
+    if args.repeats:
+        run_one = repeats.run
     seeds = range(args.first, args.first + args.count)
     began = time.monotonic()
     wrong: collections.Counter[str] = collections.Counter()

@@ -37,6 +37,7 @@ class Director(Protocol):
     settings: Any
     has_common_input: bool
     checkpoint_runs: int
+    program_type: type[Program] | None
 
     def open_session(self, host: Host, say: Callable[[str], None]) -> Session:
         """Connects a worker to the job."""
@@ -246,7 +247,7 @@ class Host:
         session.will_restart = lambda: self.will_restart
         kind = SharingProgram if session.config.elastic else Program
         kind = LayeredProgram if job.settings.layered else kind
-        program = kind(
+        program = (job.program_type or kind)(
             session,
             unfailing(say),
             self._world.monotonic,

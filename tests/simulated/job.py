@@ -155,6 +155,7 @@ class Job:
     """
 
     host_type = Host
+    program_type: type[Program] | None = None
 
     def __init__(self, seed: int, settings: Settings) -> None:
         self.settings = settings

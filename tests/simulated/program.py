@@ -1,6 +1,7 @@
 """What a simulated worker runs: the real controller takes it through its rounds."""
 
 import dataclasses
+import types
 import zlib
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -67,8 +68,10 @@ class Program:
     make_controller: Callable[..., RunController] = RunController
     unlike_replay, local_steps, synchronized = "", None, False
     used = frozenset[int]()
-    may_give_zeros = False
+    may_give_zeros = is_undivided = False
     shares: Sequence[float] = ()
+    # The model has no variable that a step writes before its update.
+    variables_to_undo = types.SimpleNamespace(accumulations=(), snapshot=lambda: None)
 
     def __init__(
         self,

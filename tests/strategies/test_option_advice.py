@@ -95,7 +95,6 @@ SCRIPTS = [
         [Trait.OWN_LOOP, Trait.OWN_DATA],
         [Trait.OWN_LOOP, Trait.FLOAT8],
         [Trait.SINGLE_BATCHES],
-        [Trait.FIXED_INPUT],
         [Trait.STATEFUL],
         [Trait.NEEDS_ALL_WORKERS],
     )

@@ -168,7 +168,8 @@ class AllReduce(JobPart):
                 message.withheld,
                 is_first,
                 message.others,
-                shares=message.worker_shares,
+                shares=tuple(message.worker_shares),
+                on_absence=message.on_absence,
             )
             slot = None
             if receipt.verdict is Verdict.ADD:

@@ -3,7 +3,7 @@
 import itertools
 import math
 import statistics
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 # Relative sizes in lowest terms, one for each worker. Empty if all are equal. An absent worker's
 # share may be zero.
@@ -29,6 +29,33 @@ def fractions(shares: Shares, num_workers: int) -> list[float]:
 def in_lowest_terms(shares: Sequence[int]) -> Shares:
     divisor = math.gcd(*shares)
     return tuple(share // divisor for share in shares) if len(set(shares)) > 1 else ()
+
+
+def restricted(shares: Shares, workers: Collection[int], num_workers: int) -> Shares:
+    """Divides the batch among some workers by their shares, or equally if they have none.
+
+    Example:
+
+    >>> restricted((), [0, 2], 3), restricted((4, 2, 1), [0, 1], 3), restricted((0, 0, 1), [0], 3)
+    ((1, 0, 1), (2, 1, 0), (1, 0, 0))
+    """
+    chosen = [int(worker in workers) for worker in range(num_workers)]
+    kept = [share * is_chosen for share, is_chosen in zip(shares, chosen, strict=False)]
+    return in_lowest_terms(kept if any(kept) else chosen)
+
+
+def survivors_of(groups: Sequence[Collection[int]]) -> frozenset[int]:
+    """Returns the workers that repeat a round, given the contributors to its incomplete slices.
+
+    All workers receive the same results, so all reach the same decision without another message.
+
+    Example:
+
+    >>> sorted(survivors_of([(0, 1, 2), (2, 0)])), sorted(survivors_of([(2,), (1,)]))
+    ([0, 2], [1, 2])
+    """
+    sets = [frozenset(group) for group in groups]
+    return frozenset.intersection(*sets) or frozenset.union(*sets)
 
 
 def in_whole_units(shares: Sequence[int], count: int) -> tuple[int, ...]:

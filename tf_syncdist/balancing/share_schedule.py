@@ -12,7 +12,7 @@ import statistics
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
-from tf_syncdist.balancing.proportions import Shares, holders
+from tf_syncdist.balancing.proportions import Shares, holders, restricted
 from tf_syncdist.balancing.step_times import (
     Pace,
     ShareLimits,
@@ -29,8 +29,6 @@ _FIRST_STEPS, _GROSS_IMBALANCE = 6, 2.0
 _INTERVAL = 4
 # The schedule keeps this many changes. They include all that a worker may have yet to reach.
 _KEPT_CHANGES = 16
-# If a compilation takes longer than this many steps, an absence must last as long to cause one.
-_PATIENT_STEPS = 3
 
 
 class ShareChange(NamedTuple):
@@ -67,6 +65,17 @@ def first_step(closing: int, previous: int, first_changeable: int) -> int:
     return closing + 1 + max(closing - previous, 1) * (first_changeable - closing)
 
 
+def following_members(
+    schedule: Sequence[ShareChange], step: int, present: Collection[int], num_workers: int
+) -> Sequence[ShareChange]:
+    """Like `ShareScheduler.extended`, for a job that ignores speeds. Each share is 1 or 0."""
+    latest = schedule[-1] if schedule else ShareChange(0, ())
+    if not present or {*present} == {*holders(latest.shares, num_workers)}:
+        return schedule
+    shares = restricted((), present, num_workers)
+    return [*schedule, ShareChange(max(step, latest.step + 1), shares)][-_KEPT_CHANGES:]
+
+
 class ShareScheduler:
     """Collects the workers' loads, and extends the schedule.
 
@@ -85,7 +94,6 @@ class ShareScheduler:
         self._is_followed = True
         self._compared_at = 0
         self._lost_seconds = 0.0
-        self._absent_since: int | None = None
 
     def add(self, worker: int, step: int, load: Load | None) -> None:
         """Records a step. It has no load if its `fit` does not follow the schedule."""
@@ -146,11 +154,7 @@ class ShareScheduler:
         )
         cost = max(load.compile_seconds for load in loads)
         if present != holders(current, len(self._workers)):
-            shares = best_shares(present, self._paces, limits)
-            is_costly = shares not in compiled and cost > _PATIENT_STEPS * self._step_seconds
-            self._absent_since = step if self._absent_since is None else self._absent_since
-            return current if is_costly and step < self._absent_since + _PATIENT_STEPS else shares
-        self._absent_since = None
+            return best_shares(present, self._paces, limits)
         if not limits.fit_in_memory(current):
             return best_shares(present, self._paces, limits)
         measured = min(len(self._recent[worker]) for worker in present)
@@ -166,10 +170,6 @@ class ShareScheduler:
         remaining = min(load.remaining_steps for load in loads) or math.inf
         pays = shares in compiled or min(self._lost_seconds, saved * remaining) >= cost
         return shares if saved and pays else current
-
-    @property
-    def _step_seconds(self) -> float:
-        return max(pace.seconds for pace in self._paces)
 
     def _faster(
         self, current: Shares, present: Sequence[int], limits: ShareLimits

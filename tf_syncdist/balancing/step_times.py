@@ -131,7 +131,7 @@ def _fraction_in(seconds: float, pace: Pace) -> float:
 def _in_memory(shares: Shares, count: int, limits: ShareLimits) -> Shares:
     """Moves what exceeds a worker's memory to the others.
 
-    If all workers are full, the shares follow their limits, and each leaves out its excess.
+    If all workers are full, the shares follow their limits, and each needs several passes.
     """
     if limits.fit_in_memory(shares):
         return shares

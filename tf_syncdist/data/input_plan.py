@@ -111,6 +111,7 @@ class ReplicaLayout:
         whole_batches: Whether inputs are divided at their source where that is possible.
         waits_for_all: Whether every round waits for all workers.
         changes_shares: Whether the sizes of the workers' parts follow their speeds.
+        repeats_rounds: Whether the other workers compute the part of an absent one.
     """
 
     pieces: int
@@ -120,6 +121,7 @@ class ReplicaLayout:
     whole_batches: bool = False
     waits_for_all: bool = True
     changes_shares: bool = False
+    repeats_rounds: bool = False
 
     @property
     def is_aligned(self) -> bool:
@@ -194,6 +196,7 @@ class InputPlan:
         is_open_ended: Whether that exchange, and not a number of steps, ends each epoch.
         loses_skipped_draws: Whether a late worker would start the next pass without the random
             numbers of the batches that it has skipped in this one.
+        selects_rows: Whether each step may have other shares; see `step_rows.py`.
     """
 
     batches: int
@@ -206,6 +209,7 @@ class InputPlan:
     agrees_on_sizes: bool = False
     is_open_ended: bool = False
     loses_skipped_draws: bool = False
+    selects_rows: bool = False
 
     @property
     def agrees_on_end(self) -> bool:
@@ -261,12 +265,13 @@ def plan_input(data: DatasetFacts, fit: FitInput | None, layout: ReplicaLayout) 
         plan = dataclasses.replace(plan, reading=reading)
     if (division is Division.OWN_SOURCE or has_own_end) and can_agree_on_sizes(fit, layout):
         return _with_agreed_sizes(plan, fit, layout)
-    if division is Division.SCHEDULED_SLICE:
+    can_repeat = layout.repeats_rounds and division is Division.SLICE and not fit.is_legacy
+    if can_repeat or division is Division.SCHEDULED_SLICE:
         # Python selects the rows of each step, also within one execution.
         reading = dataclasses.replace(
             plan.reading, is_for_fit=True, steps_per_execution=fit.steps_per_execution
         )
-        return dataclasses.replace(plan, reading=reading)
+        return dataclasses.replace(plan, reading=reading, selects_rows=True)
     return plan
 
 

@@ -84,7 +84,7 @@ def pieces_of_batches(rules: Rules, request: DivisionRequest) -> Divided:
     repeats = count != _UNKNOWN and (request.repeats or assignment.skips_batches)
     own = divider.divide(rules, dataclasses.replace(request, repeats=repeats))
     if repeats and count >= 0 and not request.repeats:
-        return dataclasses.replace(own, dataset=own.dataset.take(count))
+        return own.then(lambda parts: parts.take(count))
     return own
 
 

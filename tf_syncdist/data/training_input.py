@@ -45,6 +45,7 @@ from tf_syncdist.data.sources import source_plan
 from tf_syncdist.data.sources.piece_reader import AgreedInput
 from tf_syncdist.data.sources.step_sizes import WINDOW, StepSizes
 from tf_syncdist.data.sources.torch_loaders import is_loader
+from tf_syncdist.data.step_rows import StepRows as StepRows
 from tf_syncdist.tf_internals.datasets import nodes
 from tf_syncdist.tf_internals.grain_datasets import is_grain
 
@@ -91,7 +92,7 @@ class ReplicaInput:
         plan: The decisions about this input.
         source: Where the pipeline is cut, if the strategy divides it at its source.
         preparer: How the steps of an elastic job prepare their rows, if they do.
-        scheduled: Selects the rows of each step, if the shares may change at any step.
+        step_rows: Selects the rows of each step, if the shares may change at any step.
     """
 
     def __init__(
@@ -138,10 +139,10 @@ class ReplicaInput:
         self.preparer: Any = None
         if plan.division is Division.PREPARED_IN_STEP:
             self.preparer = preparer_of(self._input.rules, self._input.streams, dataset)
-        self.scheduled: ScheduledRows | None = None
+        self.step_rows: StepRows | None = None
         if plan.division is Division.SCHEDULED_SLICE:
             rules, streams = self._input.rules, self._input.streams
-            self.scheduled = ScheduledRows(rules, streams, assignment, len(layout.devices))
+            self.step_rows = ScheduledRows(rules, streams, assignment, len(layout.devices))
         self._skip_control = None
         # Skipping would rewrite the pipeline, and give each worker its own random numbers.
         if plan.replayed is ReplayedInput.SKIPPED and assignment.num_workers > 1:
@@ -170,6 +171,8 @@ class ReplicaInput:
         elif plan.division is Division.OWN_BATCHES:
             self._own = PerWorkerInput(self._input, plan, fit, job, assignment, len(layout.devices))
         self._divided = self._divide(assignment)
+        if self._divided.recipe is not None:
+            self.step_rows = StepRows(self._divided.recipe, assignment, len(layout.devices))
 
     def _plan_source(self, dataset: tf.data.Dataset) -> source_plan.SourcePlan | None:
         count = self._assignment.num_workers
@@ -210,8 +213,8 @@ class ReplicaInput:
         if self._own is not None:
             # `distribute` builds the pieces, so that this object keeps no replaced cache alive.
             return Divided(self._dataset)
-        if self.scheduled is not None:
-            return Divided(self.scheduled.dataset(opened.check, plan.repeats))
+        if isinstance(self.step_rows, ScheduledRows):
+            return Divided(self.step_rows.dataset(opened.check, plan.repeats))
         if self.preparer is not None:
             expected = self._job.controller.expected
             return Divided(self.preparer.dataset(expected, opened.check, plan.repeats))
@@ -223,6 +226,7 @@ class ReplicaInput:
             with_shares=plan.with_shares,
             probe=self._last_step or opened.check,
             skip_control=self._skip_control,
+            with_raw=plan.selects_rows,
         )
         if self._fit is not None:
             request = dataclasses.replace(request, keeps_cache=self._order.is_filled)
@@ -276,8 +280,8 @@ class ReplicaInput:
             spec=self.preparer and self.preparer.spec,
             agreed=self._agreed_input(),
         )
-        if self.scheduled is not None:
-            dataset.select = self.scheduled.select
+        if self.step_rows is not None:
+            dataset.select = self.step_rows.select
         return dataset
 
     def _agreed_input(self) -> AgreedInput | None:

@@ -58,6 +58,9 @@ def make_train_function(
             model.train_function = _with_direct_calls(
                 hooks, model.train_function, step, keys, int(model.steps_per_execution)
             )
+        elif model.run_eagerly:
+            steps = int(model.steps_per_execution)
+            model.train_function = functools.partial(_eagerly, hooks, model.train_function, steps)
         if hooks.tracer.all_reduces_gradients:
             model.train_function = _with_global_logs(hooks, model, model.train_function)
     return result
@@ -71,6 +74,19 @@ def _with_global_logs(hooks: FitHooks, model: keras.Model, train_function: Calla
         return hooks.batch_logs(model, logs) if is_read else logs
 
     return train
+
+
+def _take_steps(hooks: FitHooks, step: Callable, iterator: FitIterator, count: int) -> Any:
+    logs = hooks.take_step(step, next(iterator))
+    for batch in itertools.islice(iterator, count - 1):
+        logs = hooks.take_step(step, batch)
+    return logs
+
+
+def _eagerly(hooks: FitHooks, train_function: Callable, count: int, iterator: Any) -> Any:
+    if not isinstance(iterator, FitIterator):
+        return train_function(iterator)
+    return _take_steps(hooks, lambda batch: train_function(iter([batch])), iterator, count)
 
 
 def _trace_for_all_sizes(hooks: FitHooks, step: Any, keys: TraceKeys, first: Any) -> None:
@@ -121,7 +137,7 @@ def _with_direct_calls(
     @graph_adapter.own_code
     def train(iterator: Any) -> Any:
         if tf.config.functions_run_eagerly():
-            return train_function(iterator)
+            return _eagerly(hooks, train_function, steps_per_execution, iterator)
         if not isinstance(iterator, FitIterator):
             call = keras_call.current()
             is_divided = call and call.method == "train_on_batch" and not hooks.is_elastic
@@ -130,10 +146,7 @@ def _with_direct_calls(
                 iterator = (with_trace(keys.for_batch(batch, size)) for batch in iterator)
             return train_function(iterator)
         take_step = functools.partial(train_on, iterator=iterator)
-        logs = hooks.take_step(take_step, next(iterator))
-        for batch in itertools.islice(iterator, steps_per_execution - 1):
-            logs = hooks.take_step(take_step, batch)
-        return logs
+        return _take_steps(hooks, take_step, iterator, steps_per_execution)
 
     def train_on(batch: Any, iterator: FitIterator) -> Any:
         if keys and keys.first_size is None and not step.experimental_get_tracing_count():

@@ -14,6 +14,21 @@ from tf_syncdist.tf_internals import epoch_iterators, overriding
 from tf_syncdist.worker import fatal_errors
 from tf_syncdist.worker.decisions import LocalDecisions
 
+_BEGIN_HOOKS = (
+    "set_model",
+    "on_train_begin",
+    "on_epoch_begin",
+    "on_batch_begin",
+    "on_train_batch_begin",
+)
+
+
+def acts_before_step(callback: keras.callbacks.Callback) -> bool:
+    """Returns whether a callback overrides a hook that runs before the first step."""
+    inherited = [getattr(keras.callbacks.Callback, name) for name in _BEGIN_HOOKS]
+    hooks = (getattr(callback, name) for name in _BEGIN_HOOKS)
+    return any(getattr(hook, "__func__", None) not in inherited for hook in hooks)
+
 
 class FitEvents(Protocol):
     """The events of a `fit`, before or after the script's callbacks have handled them."""

@@ -43,20 +43,6 @@ from tf_syncdist.worker.script_ending import is_clean_exit
 _STATELESS = {"LearningRateScheduler"}
 
 
-_BEGIN_HOOKS = (
-    "set_model",
-    "on_train_begin",
-    "on_epoch_begin",
-    "on_batch_begin",
-    "on_train_batch_begin",
-)
-
-
-def _is_empty_hook(hook: Callable) -> bool:
-    inherited = (getattr(keras.callbacks.Callback, name) for name in _BEGIN_HOOKS)
-    return getattr(hook, "__func__", None) in inherited
-
-
 class FitDriver:
     """Implements `FitEvents`. Its methods are listed in the order of their use.
 
@@ -264,8 +250,7 @@ class FitDriver:
         """Whether a callback may set a Python value before the first step, or have it restored."""
         if not self._skippable:
             return False
-        hooks = (getattr(callback, name) for callback in self._given for name in _BEGIN_HOOKS)
-        return self.is_late or not all(map(_is_empty_hook, hooks))
+        return self.is_late or any(map(fit_callbacks.acts_before_step, self._given))
 
     @property
     def reads_batch_logs(self) -> bool:

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 from tf_syncdist.observability.option_advice import Problem, advise
 from tf_syncdist.option_table import Trait, Traits
 
-CAUSES = {"late": "late", "absent": "absent", "nonfinite": "not finite", "memory": "out of memory"}
+CAUSES = {"late": "late", "absent": "absent", "nonfinite": "not finite"}
 # Even in a healthy job, a cutoff drops a few examples.
 _MIN_LATE_FRACTION = 0.01
 WARNED_FRACTION = 0.2
@@ -21,9 +21,8 @@ class ExampleCount(NamedTuple):
         fit: The number of the call, from 1. Beyond 16 calls, the first entry sums the oldest.
         total: The examples that the steps were to train.
         late: Those that a cutoff has dropped, or that `partial=True` has skipped.
-        absent: Those of workers that were lost or restarting.
+        absent: Those of lost or restarting workers, in a job whose options skip them.
         nonfinite: Those whose gradients were withheld, or skipped by loss scaling, for NaN or Inf.
-        memory: Those that did not fit into a worker's memory.
         in_batches: Whether the numbers are global batches, whose size is unknown in a custom loop.
         is_routine: Whether the job has backup workers, and none of the late ones was slow. Messages
             then omit the late examples, because a healthy job drops as many.
@@ -35,7 +34,6 @@ class ExampleCount(NamedTuple):
     late: float = 0.0
     absent: float = 0.0
     nonfinite: float = 0.0
-    memory: float = 0.0
     in_batches: bool = False
     is_routine: bool = False
     rescaling: float = 0.0
@@ -48,7 +46,7 @@ class ExampleCount(NamedTuple):
     @property
     def trained(self) -> float:
         """The examples that have reached an update."""
-        return self.total - self.late - self.absent - self.nonfinite - self.memory
+        return self.total - self.late - self.absent - self.nonfinite
 
     @property
     def fraction(self) -> float:
@@ -67,7 +65,7 @@ def _describe(counts: list[ExampleCount]) -> str:
     notable = [
         count
         for count in counts
-        if count.absent + count.memory
+        if count.absent
         or count.nonfinite > count.rescaling
         or (count.late > _MIN_LATE_FRACTION * count.total and not count.is_routine)
     ]
@@ -103,11 +101,8 @@ def remedy(job: Traits, cause: str = "late") -> str:
     if cause in ("nonfinite", "overflow"):
         policy = ", or 'mixed_bfloat16', which needs no loss scaling" if cause == "overflow" else ""
         return f"Check the input for missing values, and try a lower learning rate{policy}"
-    if cause == "memory":
-        return "Use a smaller batch size, or more workers"
     if cause == "absent":
-        change = advise(Problem.LOST_HOST, job)
-        return f"To keep them, {f'use {change}' if change else 'restart workers (--max_restarts)'}"
+        return "To keep them, remove `min_workers`, `backup_workers`, `cutoff` and `partial`"
     option = Trait.PARTIAL if Trait.PARTIAL in job else Trait.CUTOFF
     change = advise(Problem.SLOW_HOST, job)
     shares = f"If a machine is slow, use {change}. " if change else ""

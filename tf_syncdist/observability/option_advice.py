@@ -16,7 +16,6 @@ class Problem(enum.Enum):
     """What a job has observed."""
 
     SLOW_HOST = "a machine is always slow"
-    LOST_HOST = "a lost worker's examples are left out"
     RANDOM_DELAYS = "steps wait for delays, and no machine is always slow"
     LONG_EXAMPLES = "a cutoff drops long examples more often than others"
     HEAVY_INPUT = "all workers repeat the work of the input"
@@ -48,10 +47,6 @@ _REMEDIES = {
     # Never a cutoff, which would discard that machine's work in every step.
     Problem.SLOW_HOST: _Row(
         ((Trait.AUTO_SHARES,), (Trait.LISTED_SHARES,), (Trait.ELASTIC,)),
-        replaceable=(*_DROPS_WORK, Trait.LISTED_SHARES),
-    ),
-    Problem.LOST_HOST: _Row(
-        ((Trait.AUTO_SHARES,), (Trait.ELASTIC,)),
         replaceable=(*_DROPS_WORK, Trait.LISTED_SHARES),
     ),
     Problem.RANDOM_DELAYS: _Row(((Trait.CUTOFF,),)),

@@ -59,6 +59,14 @@ class WaitFor(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     WAIT_FOR_LIVE: _ClassVar[WaitFor]
     WAIT_FOR_LOWEST: _ClassVar[WaitFor]
     WAIT_FOR_NONE: _ClassVar[WaitFor]
+    WAIT_FOR_ABSENT: _ClassVar[WaitFor]
+
+class Absence(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    SKIP: _ClassVar[Absence]
+    REPEAT: _ClassVar[Absence]
+    WAIT: _ClassVar[Absence]
+    TOO_LARGE: _ClassVar[Absence]
 
 class HangVerdict(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -124,6 +132,11 @@ WAIT_FOR_ALL: WaitFor
 WAIT_FOR_LIVE: WaitFor
 WAIT_FOR_LOWEST: WaitFor
 WAIT_FOR_NONE: WaitFor
+WAIT_FOR_ABSENT: WaitFor
+SKIP: Absence
+REPEAT: Absence
+WAIT: Absence
+TOO_LARGE: Absence
 NO_HANG: HangVerdict
 KEEP_WAITING: HangVerdict
 EVICTED: HangVerdict
@@ -340,7 +353,7 @@ class ToWorker(_message.Message):
     def __init__(self, welcome: _Optional[_Union[Welcome, _Mapping]] = ..., result: _Optional[_Union[Result, _Mapping]] = ..., step_over: _Optional[_Union[StepOver, _Mapping]] = ..., manifest_verdict: _Optional[_Union[ManifestVerdict, _Mapping]] = ..., state_chunk: _Optional[_Union[StateChunk, _Mapping]] = ..., give_state: _Optional[_Union[GiveState, _Mapping]] = ..., history_gone: _Optional[_Union[HistoryGone, _Mapping]] = ..., all_gone: _Optional[_Union[AllGone, _Mapping]] = ..., notice: _Optional[_Union[Notice, _Mapping]] = ..., collective_result: _Optional[_Union[CollectiveResult, _Mapping]] = ..., segment: _Optional[_Union[Segment, _Mapping]] = ..., segment_answer: _Optional[_Union[SegmentAnswer, _Mapping]] = ..., want_result: _Optional[_Union[WantResult, _Mapping]] = ..., state_manifest: _Optional[_Union[StateManifest, _Mapping]] = ..., ack: _Optional[_Union[Ack, _Mapping]] = ..., cutoff_plan: _Optional[_Union[CutoffPlan, _Mapping]] = ..., local_sum: _Optional[_Union[LocalSum, _Mapping]] = ..., state: _Optional[_Union[JobState, _Mapping]] = ..., neighbours: _Optional[_Union[Neighbours, _Mapping]] = ..., center_state: _Optional[_Union[CenterState, _Mapping]] = ..., center_value: _Optional[_Union[CenterValue, _Mapping]] = ..., next_term: _Optional[int] = ..., commit_reply: _Optional[_Union[CommitReply, _Mapping]] = ..., want_state: _Optional[_Union[StateId, _Mapping]] = ..., scattered_chunk: _Optional[_Union[ScatteredChunk, _Mapping]] = ..., fit_result_request: _Optional[_Union[FitResultRequest, _Mapping]] = ..., fit_result_chunk: _Optional[_Union[FitResultChunk, _Mapping]] = ..., input_error: _Optional[_Union[InputError, _Mapping]] = ..., checkpoint_saved: bool = ...) -> None: ...
 
 class Hello(_message.Message):
-    __slots__ = ("protocol", "worker", "incarnation", "num_workers", "cutoff", "shard", "num_shards", "history_rounds", "history_bytes", "host", "deterministic", "address", "min_workers", "detection_seconds", "snapshot", "propagation", "credit_bytes", "steps_ahead", "center", "serves", "strategy", "standbys", "term", "lost", "has_ps", "standby", "elastic", "cluster_workers", "cluster_ps", "has_found_job", "traits")
+    __slots__ = ("protocol", "worker", "incarnation", "num_workers", "cutoff", "shard", "num_shards", "history_rounds", "history_bytes", "host", "deterministic", "address", "min_workers", "detection_seconds", "snapshot", "propagation", "credit_bytes", "steps_ahead", "center", "serves", "strategy", "standbys", "term", "lost", "has_ps", "standby", "elastic", "cluster_workers", "cluster_ps", "has_found_job", "traits", "repeats_rounds", "waits_for_absent")
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     WORKER_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
@@ -372,6 +385,8 @@ class Hello(_message.Message):
     CLUSTER_PS_FIELD_NUMBER: _ClassVar[int]
     HAS_FOUND_JOB_FIELD_NUMBER: _ClassVar[int]
     TRAITS_FIELD_NUMBER: _ClassVar[int]
+    REPEATS_ROUNDS_FIELD_NUMBER: _ClassVar[int]
+    WAITS_FOR_ABSENT_FIELD_NUMBER: _ClassVar[int]
     protocol: int
     worker: int
     incarnation: int
@@ -403,7 +418,9 @@ class Hello(_message.Message):
     cluster_ps: _containers.RepeatedScalarFieldContainer[str]
     has_found_job: bool
     traits: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, protocol: _Optional[int] = ..., worker: _Optional[int] = ..., incarnation: _Optional[int] = ..., num_workers: _Optional[int] = ..., cutoff: _Optional[str] = ..., shard: _Optional[int] = ..., num_shards: _Optional[int] = ..., history_rounds: _Optional[int] = ..., history_bytes: _Optional[int] = ..., host: _Optional[str] = ..., deterministic: bool = ..., address: _Optional[str] = ..., min_workers: _Optional[int] = ..., detection_seconds: _Optional[float] = ..., snapshot: _Optional[_Union[WorkerSnapshot, _Mapping]] = ..., propagation: _Optional[str] = ..., credit_bytes: _Optional[int] = ..., steps_ahead: _Optional[int] = ..., center: _Optional[str] = ..., serves: _Optional[str] = ..., strategy: _Optional[str] = ..., standbys: _Optional[int] = ..., term: _Optional[int] = ..., lost: _Optional[_Iterable[int]] = ..., has_ps: bool = ..., standby: _Optional[int] = ..., elastic: bool = ..., cluster_workers: _Optional[_Iterable[str]] = ..., cluster_ps: _Optional[_Iterable[str]] = ..., has_found_job: bool = ..., traits: _Optional[_Iterable[str]] = ...) -> None: ...
+    repeats_rounds: bool
+    waits_for_absent: bool
+    def __init__(self, protocol: _Optional[int] = ..., worker: _Optional[int] = ..., incarnation: _Optional[int] = ..., num_workers: _Optional[int] = ..., cutoff: _Optional[str] = ..., shard: _Optional[int] = ..., num_shards: _Optional[int] = ..., history_rounds: _Optional[int] = ..., history_bytes: _Optional[int] = ..., host: _Optional[str] = ..., deterministic: bool = ..., address: _Optional[str] = ..., min_workers: _Optional[int] = ..., detection_seconds: _Optional[float] = ..., snapshot: _Optional[_Union[WorkerSnapshot, _Mapping]] = ..., propagation: _Optional[str] = ..., credit_bytes: _Optional[int] = ..., steps_ahead: _Optional[int] = ..., center: _Optional[str] = ..., serves: _Optional[str] = ..., strategy: _Optional[str] = ..., standbys: _Optional[int] = ..., term: _Optional[int] = ..., lost: _Optional[_Iterable[int]] = ..., has_ps: bool = ..., standby: _Optional[int] = ..., elastic: bool = ..., cluster_workers: _Optional[_Iterable[str]] = ..., cluster_ps: _Optional[_Iterable[str]] = ..., has_found_job: bool = ..., traits: _Optional[_Iterable[str]] = ..., repeats_rounds: bool = ..., waits_for_absent: bool = ...) -> None: ...
 
 class JobState(_message.Message):
     __slots__ = ("term", "number", "members", "before", "terms", "idle_shards", "decided", "job_seed", "epoch", "variables", "has_begun", "partners", "pinned_results", "entered_pass", "offered", "processes", "processes_before", "began_at", "fit_labels", "schedule", "tallies", "inputs", "share_changes", "examples", "former_groups")
@@ -468,13 +485,12 @@ class FormerGroup(_message.Message):
     def __init__(self, outsiders: _Optional[_Iterable[int]] = ..., holders: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class ExampleCount(_message.Message):
-    __slots__ = ("fit", "total", "late", "absent", "nonfinite", "memory", "in_batches", "first_step", "next_step", "updates", "absent_workers", "has_warned", "is_routine", "rescaling")
+    __slots__ = ("fit", "total", "late", "absent", "nonfinite", "in_batches", "first_step", "next_step", "updates", "absent_workers", "has_warned", "is_routine", "rescaling")
     FIT_FIELD_NUMBER: _ClassVar[int]
     TOTAL_FIELD_NUMBER: _ClassVar[int]
     LATE_FIELD_NUMBER: _ClassVar[int]
     ABSENT_FIELD_NUMBER: _ClassVar[int]
     NONFINITE_FIELD_NUMBER: _ClassVar[int]
-    MEMORY_FIELD_NUMBER: _ClassVar[int]
     IN_BATCHES_FIELD_NUMBER: _ClassVar[int]
     FIRST_STEP_FIELD_NUMBER: _ClassVar[int]
     NEXT_STEP_FIELD_NUMBER: _ClassVar[int]
@@ -488,7 +504,6 @@ class ExampleCount(_message.Message):
     late: float
     absent: float
     nonfinite: float
-    memory: float
     in_batches: bool
     first_step: int
     next_step: int
@@ -497,14 +512,14 @@ class ExampleCount(_message.Message):
     has_warned: bool
     is_routine: bool
     rescaling: float
-    def __init__(self, fit: _Optional[int] = ..., total: _Optional[float] = ..., late: _Optional[float] = ..., absent: _Optional[float] = ..., nonfinite: _Optional[float] = ..., memory: _Optional[float] = ..., in_batches: bool = ..., first_step: _Optional[int] = ..., next_step: _Optional[int] = ..., updates: _Optional[int] = ..., absent_workers: _Optional[_Iterable[int]] = ..., has_warned: bool = ..., is_routine: bool = ..., rescaling: _Optional[float] = ...) -> None: ...
+    def __init__(self, fit: _Optional[int] = ..., total: _Optional[float] = ..., late: _Optional[float] = ..., absent: _Optional[float] = ..., nonfinite: _Optional[float] = ..., in_batches: bool = ..., first_step: _Optional[int] = ..., next_step: _Optional[int] = ..., updates: _Optional[int] = ..., absent_workers: _Optional[_Iterable[int]] = ..., has_warned: bool = ..., is_routine: bool = ..., rescaling: _Optional[float] = ...) -> None: ...
 
 class StepInput(_message.Message):
-    __slots__ = ("batch_size", "reads_next_pass", "is_skipped", "cut_fraction", "example_size", "seconds", "traits", "why_fixed", "has_overflowed")
+    __slots__ = ("batch_size", "reads_next_pass", "is_skipped", "is_complete", "example_size", "seconds", "traits", "why_fixed", "has_overflowed")
     BATCH_SIZE_FIELD_NUMBER: _ClassVar[int]
     READS_NEXT_PASS_FIELD_NUMBER: _ClassVar[int]
     IS_SKIPPED_FIELD_NUMBER: _ClassVar[int]
-    CUT_FRACTION_FIELD_NUMBER: _ClassVar[int]
+    IS_COMPLETE_FIELD_NUMBER: _ClassVar[int]
     EXAMPLE_SIZE_FIELD_NUMBER: _ClassVar[int]
     SECONDS_FIELD_NUMBER: _ClassVar[int]
     TRAITS_FIELD_NUMBER: _ClassVar[int]
@@ -513,13 +528,13 @@ class StepInput(_message.Message):
     batch_size: int
     reads_next_pass: bool
     is_skipped: bool
-    cut_fraction: float
+    is_complete: bool
     example_size: float
     seconds: float
     traits: _containers.RepeatedScalarFieldContainer[str]
     why_fixed: str
     has_overflowed: bool
-    def __init__(self, batch_size: _Optional[int] = ..., reads_next_pass: bool = ..., is_skipped: bool = ..., cut_fraction: _Optional[float] = ..., example_size: _Optional[float] = ..., seconds: _Optional[float] = ..., traits: _Optional[_Iterable[str]] = ..., why_fixed: _Optional[str] = ..., has_overflowed: bool = ...) -> None: ...
+    def __init__(self, batch_size: _Optional[int] = ..., reads_next_pass: bool = ..., is_skipped: bool = ..., is_complete: bool = ..., example_size: _Optional[float] = ..., seconds: _Optional[float] = ..., traits: _Optional[_Iterable[str]] = ..., why_fixed: _Optional[str] = ..., has_overflowed: bool = ...) -> None: ...
 
 class ShareChange(_message.Message):
     __slots__ = ("step", "shares")
@@ -1071,7 +1086,7 @@ class Location(_message.Message):
     def __init__(self, segment: _Optional[int] = ..., offset: _Optional[int] = ...) -> None: ...
 
 class Contribution(_message.Message):
-    __slots__ = ("step", "all_reduce", "slice", "num_slices", "dtype", "elements", "layout", "location", "row_elements", "priority", "elapsed_seconds", "withheld", "memory", "others", "offset", "buffer_bytes", "lineage", "worker_shares", "weight", "plan")
+    __slots__ = ("step", "all_reduce", "slice", "num_slices", "dtype", "elements", "layout", "location", "row_elements", "priority", "elapsed_seconds", "withheld", "memory", "others", "offset", "buffer_bytes", "lineage", "worker_shares", "weight", "plan", "on_absence")
     STEP_FIELD_NUMBER: _ClassVar[int]
     ALL_REDUCE_FIELD_NUMBER: _ClassVar[int]
     SLICE_FIELD_NUMBER: _ClassVar[int]
@@ -1092,6 +1107,7 @@ class Contribution(_message.Message):
     WORKER_SHARES_FIELD_NUMBER: _ClassVar[int]
     WEIGHT_FIELD_NUMBER: _ClassVar[int]
     PLAN_FIELD_NUMBER: _ClassVar[int]
+    ON_ABSENCE_FIELD_NUMBER: _ClassVar[int]
     step: int
     all_reduce: int
     slice: int
@@ -1112,7 +1128,8 @@ class Contribution(_message.Message):
     worker_shares: _containers.RepeatedScalarFieldContainer[int]
     weight: float
     plan: CutoffPlan
-    def __init__(self, step: _Optional[int] = ..., all_reduce: _Optional[int] = ..., slice: _Optional[int] = ..., num_slices: _Optional[int] = ..., dtype: _Optional[_Union[DataType, str]] = ..., elements: _Optional[int] = ..., layout: _Optional[int] = ..., location: _Optional[_Union[Location, _Mapping]] = ..., row_elements: _Optional[int] = ..., priority: _Optional[int] = ..., elapsed_seconds: _Optional[float] = ..., withheld: bool = ..., memory: _Optional[_Union[Segment, _Mapping]] = ..., others: _Optional[_Iterable[int]] = ..., offset: _Optional[int] = ..., buffer_bytes: _Optional[int] = ..., lineage: _Optional[int] = ..., worker_shares: _Optional[_Iterable[int]] = ..., weight: _Optional[float] = ..., plan: _Optional[_Union[CutoffPlan, _Mapping]] = ...) -> None: ...
+    on_absence: Absence
+    def __init__(self, step: _Optional[int] = ..., all_reduce: _Optional[int] = ..., slice: _Optional[int] = ..., num_slices: _Optional[int] = ..., dtype: _Optional[_Union[DataType, str]] = ..., elements: _Optional[int] = ..., layout: _Optional[int] = ..., location: _Optional[_Union[Location, _Mapping]] = ..., row_elements: _Optional[int] = ..., priority: _Optional[int] = ..., elapsed_seconds: _Optional[float] = ..., withheld: bool = ..., memory: _Optional[_Union[Segment, _Mapping]] = ..., others: _Optional[_Iterable[int]] = ..., offset: _Optional[int] = ..., buffer_bytes: _Optional[int] = ..., lineage: _Optional[int] = ..., worker_shares: _Optional[_Iterable[int]] = ..., weight: _Optional[float] = ..., plan: _Optional[_Union[CutoffPlan, _Mapping]] = ..., on_absence: _Optional[_Union[Absence, str]] = ...) -> None: ...
 
 class LocalSum(_message.Message):
     __slots__ = ("step", "all_reduce", "slice", "others")
@@ -1491,7 +1508,7 @@ class CenterValue(_message.Message):
     def __init__(self, slice: _Optional[int] = ..., serial: _Optional[int] = ..., version: _Optional[int] = ..., staleness: _Optional[int] = ..., verdict: _Optional[_Union[CenterVerdict, str]] = ...) -> None: ...
 
 class Result(_message.Message):
-    __slots__ = ("step", "all_reduce", "slice", "num_slices", "contributors", "location", "bytes", "row_elements", "dtype", "elements", "layout", "priority", "sum_seconds", "memory", "aggregator", "lineage", "incarnations", "examples")
+    __slots__ = ("step", "all_reduce", "slice", "num_slices", "contributors", "location", "bytes", "row_elements", "dtype", "elements", "layout", "priority", "sum_seconds", "memory", "aggregator", "lineage", "incarnations", "examples", "absence")
     STEP_FIELD_NUMBER: _ClassVar[int]
     ALL_REDUCE_FIELD_NUMBER: _ClassVar[int]
     SLICE_FIELD_NUMBER: _ClassVar[int]
@@ -1510,6 +1527,7 @@ class Result(_message.Message):
     LINEAGE_FIELD_NUMBER: _ClassVar[int]
     INCARNATIONS_FIELD_NUMBER: _ClassVar[int]
     EXAMPLES_FIELD_NUMBER: _ClassVar[int]
+    ABSENCE_FIELD_NUMBER: _ClassVar[int]
     step: int
     all_reduce: int
     slice: int
@@ -1528,7 +1546,8 @@ class Result(_message.Message):
     lineage: int
     incarnations: int
     examples: ExampleCount
-    def __init__(self, step: _Optional[int] = ..., all_reduce: _Optional[int] = ..., slice: _Optional[int] = ..., num_slices: _Optional[int] = ..., contributors: _Optional[_Iterable[int]] = ..., location: _Optional[_Union[Location, _Mapping]] = ..., bytes: _Optional[int] = ..., row_elements: _Optional[int] = ..., dtype: _Optional[_Union[DataType, str]] = ..., elements: _Optional[int] = ..., layout: _Optional[int] = ..., priority: _Optional[int] = ..., sum_seconds: _Optional[float] = ..., memory: _Optional[_Union[Segment, _Mapping]] = ..., aggregator: _Optional[int] = ..., lineage: _Optional[int] = ..., incarnations: _Optional[int] = ..., examples: _Optional[_Union[ExampleCount, _Mapping]] = ...) -> None: ...
+    absence: Absence
+    def __init__(self, step: _Optional[int] = ..., all_reduce: _Optional[int] = ..., slice: _Optional[int] = ..., num_slices: _Optional[int] = ..., contributors: _Optional[_Iterable[int]] = ..., location: _Optional[_Union[Location, _Mapping]] = ..., bytes: _Optional[int] = ..., row_elements: _Optional[int] = ..., dtype: _Optional[_Union[DataType, str]] = ..., elements: _Optional[int] = ..., layout: _Optional[int] = ..., priority: _Optional[int] = ..., sum_seconds: _Optional[float] = ..., memory: _Optional[_Union[Segment, _Mapping]] = ..., aggregator: _Optional[int] = ..., lineage: _Optional[int] = ..., incarnations: _Optional[int] = ..., examples: _Optional[_Union[ExampleCount, _Mapping]] = ..., absence: _Optional[_Union[Absence, str]] = ...) -> None: ...
 
 class Ack(_message.Message):
     __slots__ = ("bytes", "state_bytes")

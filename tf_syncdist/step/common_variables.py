@@ -14,6 +14,7 @@ from tf_syncdist.propagation import variable_matching
 from tf_syncdist.step.runtime.divergence import VariableKey
 from tf_syncdist.step.runtime.variable_usage import VariableUsage
 from tf_syncdist.step.traced_step import TracedStep
+from tf_syncdist.step.undo import Snapshot
 from tf_syncdist.tf_internals import optimizer_adapter
 from tf_syncdist.tf_internals import variables as vars_lib
 from tf_syncdist.tf_internals.variables import Spec, VariableRegistry, variables_of
@@ -255,6 +256,10 @@ class CommonState:
     def read(self) -> list[np.ndarray]:
         variables = (entry.variable() for entry in self._common)
         return [np.zeros(0, np.uint8) if v is None else vars_lib.read([v])[0] for v in variables]
+
+    def read_before(self, snapshot: Snapshot) -> list[np.ndarray]:
+        saved, pairs = snapshot.first_copies(), zip(self._common, self.read(), strict=True)
+        return [saved.get(id(entry.variable()), value) for entry, value in pairs]
 
     def assign(self, values: Sequence[np.ndarray | None]) -> None:
         for entry, value in zip(self._common, values, strict=True):

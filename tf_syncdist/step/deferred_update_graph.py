@@ -18,7 +18,7 @@ optimizer's own, and any use of those applies it first.
 
 import functools
 import itertools
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Protocol
 
 import keras
@@ -198,7 +198,11 @@ class DeferredUpdate:
         """Emits an operation that fetches the stored sums, for the update after the step."""
 
         def fetch(*settings: np.ndarray) -> list[np.ndarray]:
-            self._keep(settings, self._controller.all_reduces.stored(self.plan))
+            all_reduces = self._controller.all_reduces
+            if self._controller.step.attempt.interrupted is None:
+                self._keep(settings, all_reduces.stored(self.plan, is_deferrable=True))
+            else:
+                all_reduces.defer_stored(self.plan, settings)
             return []
 
         graph_adapter.call_python(fetch, self._settings_of_step(learning_rate), [])
@@ -262,7 +266,7 @@ class DeferredUpdate:
     def follows_step(self, mode: Mode) -> bool:
         """Returns whether the step that has just begun is followed by its own update."""
         if mode in (Mode.SKIP, Mode.REPLAY):
-            return mode is Mode.REPLAY
+            return mode is Mode.REPLAY and self._controller.step.attempt.interrupted is None
         is_layered, plans = self._controller.step.is_layered, self._controller.all_reduces.plans
         return not is_layered and plans.large_buckets(self.plan.specs) is not None
 
@@ -278,6 +282,15 @@ class DeferredUpdate:
     def apply_pending(self, arrays: Sequence[np.ndarray], settings: Sequence[np.ndarray]) -> None:
         self._keep(settings, arrays)
         self.whole_update()
+
+    def apply_buckets(
+        self, parts: Mapping[int, list[np.ndarray]], settings: Sequence[np.ndarray]
+    ) -> None:
+        """Applies the buckets that an incomplete round has left over, given by their numbers."""
+        for number, sums in parts.items():
+            arrays = [*self._packs[number].join_arrays(sums), *settings]
+            update, arguments = self._updates[number], list(map(tf.constant, arrays))
+            graph_adapter.call_with(update, arguments, update.captured_inputs)
 
     def _pending_sums(self, bucket: int) -> list[np.ndarray]:
         return self._packs[bucket].join_arrays(self._controller.deferred.part(bucket))

@@ -11,6 +11,7 @@ from tf_syncdist.step.runtime.controller import RunController
 from tf_syncdist.step.runtime.step_machine import Mode
 from tf_syncdist.step.step_tracing import StepTracer
 from tf_syncdist.step.traced_step import TracedStep, TrainingFound, foreign_change
+from tf_syncdist.step.undo import VariablesToUndo
 from tf_syncdist.tf_internals import overriding, variable_adapter
 from tf_syncdist.tf_internals.graph_analysis import graph_effects
 from tf_syncdist.tf_internals.known_code.references import references_of
@@ -83,7 +84,8 @@ class EagerSteps:
         variables = self._tracer.registry.containers(copies)
         traced_step.variables = [c for v in variables for c in variable_adapter.components(v)]
         traced_step.used = set(map(id, variables))
-        traced_step.synchronized = False
+        traced_step.synchronized, traced_step.is_undivided = False, self._tracer.is_undivided
+        traced_step.variables_to_undo = VariablesToUndo(variables, traced_step.optimizers)
 
     @contextlib.contextmanager
     def _adding_variables(self, traced_step: TracedStep, roots: tuple) -> Iterator[None]:

@@ -46,7 +46,6 @@ class StepCapabilities:
         keeps_rows: Whether a worker gets the same rows of every batch, as a stateful RNN requires.
         runs_eagerly: Whether `run_eagerly=True` executes the step without a graph.
         has_equal_parts: Whether the workers get equal parts of a batch, as a custom loop assumes.
-        repeats_steps: Whether a step that has run out of memory may be computed again.
         is_exact: Whether a step that is not proven exact computes the whole batch instead.
     """
 
@@ -62,7 +61,6 @@ class StepCapabilities:
     keeps_rows: Capability
     runs_eagerly: Capability
     has_equal_parts: Capability
-    repeats_steps: bool
     is_exact: bool
 
 
@@ -88,6 +86,5 @@ def capabilities_of(job: Traits, overlaps: bool = False) -> StepCapabilities:
         keeps_rows=capability(Trait.STATEFUL),
         runs_eagerly=capability(Ability.RUN_EAGERLY),
         has_equal_parts=capability(Trait.OWN_LOOP),
-        repeats_steps=Trait.AUTO_SHARES in job,
         is_exact=not (drops_examples or Trait.INEXACT in job),
     )

@@ -11,10 +11,12 @@ from typing import Any
 import tensorflow as tf
 
 from tf_syncdist.loss_weighting import doubts
+from tf_syncdist.step import weight_decay
 from tf_syncdist.step.deferred_update_graph import DeferredUpdate
 from tf_syncdist.step.step_emission import call_trace, emit_step
 from tf_syncdist.step.step_tracing import StepTracer
 from tf_syncdist.step.traced_step import TracedStep
+from tf_syncdist.step.undo import VariablesToUndo
 from tf_syncdist.tf_internals import graph_adapter, op_types, subgraphs, variable_adapter
 from tf_syncdist.tf_internals.graph_analysis import graph_effects, update_rules
 from tf_syncdist.tf_internals.variables import is_local
@@ -89,7 +91,7 @@ def run_in_graph(
     # The replay must be inlined like the computed step. TensorFlow would optimize the parts
     # around the shared update differently, such as a moving average, and workers would diverge.
     apply = tf.function(lambda: runs.replay(site), autograph=False)
-    replay = None
+    replay, replayed = None, None
     if site.replay is not None:
         replay = apply.get_concrete_function()
     elif not runs.capabilities.shares_batch:
@@ -102,13 +104,44 @@ def run_in_graph(
     else:
         try:
             replay = apply.get_concrete_function()
-            site.unlike_replay = _first_difference(
-                runs, site, writes, graph_effects.count_writes(replay)
-            )
+            replayed = graph_effects.count_writes(replay)
+            site.unlike_replay = _first_difference(runs, site, writes, replayed)
         except Exception as e:  # noqa: BLE001 - whatever an optimizer of the user's own objects to
             site.unlike_replay = f"the optimizer cannot apply stored results ({e})"
 
+    if runs.all_reduces_gradients:
+        _prepare_undo(runs, site, writes, replayed)
     return emit_step(runs, site, traced, None if site.unlike_replay else replay, inputs)
+
+
+def _prepare_undo(
+    runs: StepTracer, site: TracedStep, computed: Counter[int], replayed: Counter[int] | None
+) -> None:
+    """Finds the variables that the step may write before its round proves incomplete."""
+    assert site.written is not None and runs.controller is not None
+    written = runs.registry.containers(site.written)
+    written += [v for v in site.written if not runs.registry.knows(v)]
+    last: set[int] = set()
+    if site.deferral is not None:
+        for variable in site.deferral.variables.values():
+            if computed[id(variable_adapter.components(variable)[0])]:
+                # Restoring it would undo a part of the previous step's update.
+                runs.forbid_deferral(variable, "the forward pass")
+            else:
+                last.add(id(variable))
+    elif replayed is not None and site.ends_with_update:
+        *others, (optimizer, updated) = site.updates
+        inner = getattr(optimizer, "inner_optimizer", optimizer)
+        if inner.weight_decay is None or weight_decay.can_postpone(inner):
+            slots = [v.value for v in optimizer.variables if len(v.shape)]
+            shared = {id(v) for _, variables in others for v in variables}
+            is_alone = all(other is not optimizer for other, _ in others)
+            for variable in (*updated, *slots) if is_alone else ():
+                copy = id(variable_adapter.components(variable)[0])
+                if computed[copy] == replayed[copy] and id(variable) not in shared:
+                    last.add(id(variable))
+    site.is_undivided = runs.is_undivided
+    site.variables_to_undo = VariablesToUndo(written, site.all_optimizers, last)
 
 
 def _check_local_values(runs: StepTracer, site: TracedStep, traced: Any) -> None:

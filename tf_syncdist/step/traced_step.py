@@ -11,6 +11,7 @@ from tf_syncdist.propagation.slices import ExchangePlan
 from tf_syncdist.step import table_rows
 from tf_syncdist.step.deferred_update_graph import DeferredUpdate
 from tf_syncdist.step.traced_updates import TracedUpdate
+from tf_syncdist.step.undo import VariablesToUndo
 from tf_syncdist.tf_internals import optimizer_adapter
 from tf_syncdist.tf_internals.graph_analysis import graph_effects
 from tf_syncdist.tf_internals.graph_analysis.update_rules import UpdateRule
@@ -71,6 +72,9 @@ class TracedStep:
         plans: How exchanges are cut, by their numbers, where that is known in the trace.
         compressed: By the number of an update's first all-reduce, the indices of the gradients
             that are sent as low-rank factors. If there are any, a second all-reduce follows.
+        exchanges_before_update: How many all-reduces precede its last update.
+        is_undivided: Whether every worker computes the whole batch.
+        variables_to_undo: Saves what it writes, in case that it has to be repeated.
         replayed_exchanges: Like `exchanges`, for a replay.
         shared_updates: Traced updates, which the computed run and its replay have in common.
         older_optimizers: Optimizers older than Keras 3; a replay knows nothing of them.
@@ -109,11 +113,14 @@ class TracedStep:
         self.graph: tuple[object, Callable] | None = None
         self.pieces: list[object] = []
         self.local_steps: Any = None
+        self.is_undivided = False
+        self.variables_to_undo = VariablesToUndo()
         self.reset()
 
     def reset(self) -> None:
         """Forgets what was found; TensorFlow traces again when variables were created."""
         self.exchanges: list[tuple[str, ...]] = []
+        self.exchanges_before_update = 0
         self.changes_gradients = False
         self.custom_update = ""
         self.plans: dict[int, ExchangePlan] = {}
@@ -144,6 +151,22 @@ class TracedStep:
         # An eager step knows its updates only after it has been computed once.
         is_known = bool(self.updates) or self.replay is not None
         return is_known and not (self.unlike_replay or accumulates)
+
+    @property
+    def allows_passes(self) -> bool:
+        """Whether its all-reduces are sums over examples that only the optimizer uses."""
+        if len(self.updates) != 1 or self.written is None or any(self.compressed.values()):
+            return False
+        if self.scalers:
+            # An overflow in one pass would have to discard what the others have accumulated.
+            return not (self.unlike_replay or self.variables_to_undo.accumulations)
+        return len(self.exchanges) == 1 and self.ends_with_update
+
+    @property
+    def ends_with_update(self) -> bool:
+        """Whether the last all-reduce is that of the last update, and is executed at most once."""
+        is_last = 0 < self.exchanges_before_update == len(self.exchanges)
+        return is_last and all("Cond" in graph for graph in self.exchanges[-1])
 
     def name_of(self, exchange: int, tensor: int) -> str:
         """Returns the name of the variable that a tensor of an exchange is for, if known."""

@@ -29,7 +29,6 @@ import tensorflow as tf
 from tf_syncdist.step import (
     clipping,
     fused_updates,
-    repeatable_steps,
     sparse_updates,
     table_rows,
     weight_decay,
@@ -172,9 +171,6 @@ class UpdateSequence:
         if scale is not None and progress.is_weighed:
             factor = scale.share * scale.replicas
             gradients = [None if g is None else scale.parts(g, factor) for g in gradients]
-        is_computed = traced_step is not None and not traced_step.replaying
-        if is_computed and self._host.capabilities.repeats_steps:
-            gradients = repeatable_steps.order_writes_after(optimizer, gradients)
         if not _accumulates_on_devices(optimizer):
             return gradients
         # The accumulators are mirrored variables, so all devices must add the same.
@@ -334,6 +330,7 @@ class UpdateSequence:
             traced_step.updates.append(
                 (traced_step.scalers.get(id(optimizer), optimizer), variables)
             )
+            traced_step.exchanges_before_update = len(traced_step.exchanges)
             pairs = zip(gradients, variables, strict=True)
             traced_step.tables.update(id(v) for g, v in pairs if isinstance(g, tf.IndexedSlices))
         if tf.executing_eagerly() or not stock_optimizers.is_stock(optimizer):
@@ -354,7 +351,11 @@ class UpdateSequence:
         if deferral is not None and deferral.takes(gradients):
             return deferral.push(self._host.ops, traced_step, optimizer, variables, rate, update)
         whole = update.functions.setdefault("whole", self._as_function(update.apply, variables))
-        return whole(gradients, rate)
+        # Once inlined, a weight decay would not wait for the round to prove complete.
+        is_inlined = any(len(variable_adapter.components(v)) > 1 for v in variables[:1])
+        sums = variable_adapter.select_replica(0, gradients[:is_inlined])
+        with tf.control_dependencies(list(map(table_rows.values_of, sums))):
+            return whole(gradients, rate)
 
     def _as_function(self, apply: Callable, variables: Sequence[tf.Variable]) -> Callable:
         # All arguments of a function that is not inlined would pass through one device.

@@ -1,6 +1,7 @@
 """Adapts Keras' `fit` to workers that share each global batch."""
 
 import contextlib
+import functools
 import weakref
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -12,12 +13,14 @@ from tf_syncdist.data import sharding
 from tf_syncdist.data.batches import rows
 from tf_syncdist.data.batches.rows import Part
 from tf_syncdist.data.elastic_batches import Preparer
+from tf_syncdist.data.training_input import StepRows
 from tf_syncdist.keras_hooks.fit_hooks import FitHooks
 from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.keras_hooks.script_checks.layer_means import LayerMeans
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.step.compression.low_rank_tracer import LowRankTracer
 from tf_syncdist.step.step_tracing import StepTracer
+from tf_syncdist.strategies.replica_input.fit_batch import FitBatch
 from tf_syncdist.strategies.replica_input.fit_division import FitDivision
 from tf_syncdist.strategies.replica_input.input_advice import InputAdvice
 from tf_syncdist.strategies.replica_input.memory_guard import MemoryGuard
@@ -38,7 +41,8 @@ class ReplicaFitHooks(FitHooks):
         input_advice: Watches whether the current `fit` waits for input.
         why_input_moves_rows: Why the current input gives a worker other rows of each batch.
         division: Changes the workers' parts of the batch during the current `fit`.
-        memory: Guards the steps of that `fit`, if it has automatic shares.
+        memory: Guards the steps of that `fit` against larger parts.
+        step_rows: Gives those steps any part of their batch, if the input allows that.
         joined_models: The models whose steps have joined the devices' parts of a batch again.
     """
 
@@ -67,6 +71,7 @@ class ReplicaFitHooks(FitHooks):
         self.why_input_moves_rows = ""
         self.division: FitDivision | ScheduledShares | None = None
         self.memory: MemoryGuard | None = None
+        self.step_rows: StepRows | None = None
         self._layer_means: LayerMeans | None = None
         # The step count at which a single worker last averaged its devices' statistics.
         self._averaged_at = 0
@@ -77,6 +82,9 @@ class ReplicaFitHooks(FitHooks):
 
     @contextlib.contextmanager
     def around(self, call: KerasCall) -> Iterator[None]:
+        if self.worker.member is not None and self._calls:
+            # The last step of an enclosing `fit` may have to be repeated first.
+            self.worker.controller.up_to_date()
         if not call.trains:
             self.before_reading_model()
         elif call.method == "fit" and self.is_alone_on_devices:
@@ -87,7 +95,8 @@ class ReplicaFitHooks(FitHooks):
             call.cleanup.enter_context(self.worker.controller.reports.in_call(batch_size))
         if call.trains:
             self._update_other_devices()
-        with overriding.changed(self, {"_calls": [*self._calls, call]}):
+        # An enclosing `fit` must not divide the batches of this call.
+        with overriding.changed(self, {"_calls": [*self._calls, call], "step_rows": None}):
             try:
                 with super().around(call):
                     yield
@@ -179,7 +188,18 @@ class ReplicaFitHooks(FitHooks):
     def take_step(self, step: Callable[[Any], Any], batch: Any) -> Any:
         if self.worker.member is not None:
             self._describe(batch)
-        return step(batch) if self.memory is None else self.memory.take_step(step, batch)
+        if self.memory is not None:
+            step = functools.partial(self.memory.take_step, step)
+        if self.step_rows is None:
+            return step(batch)
+        session, repeats = self.worker.session, self.worker.controller.repeats
+        shares, part_for = session.worker_shares, self.step_rows.part_for
+        usual = self.worker.turn_policy.worker_shares
+        try:
+            return repeats.take_step(FitBatch(step, batch, shares, part_for, usual))
+        finally:
+            # A callback may take steps of its own, which always have the user's shares.
+            session.use_shares(shares if self.changes_shares else self._shares.shares)
 
     def _describe(self, batch: Any) -> None:
         """Reads the sizes for the job's count of examples, without waiting for a device."""

@@ -46,7 +46,7 @@ class ReplicaOptions:
     nonfinite: str
     history_rounds: int
     history_bytes: int
-    min_workers: int
+    min_workers: int | None
     timeline: str | None
     connection: ConnectionOptions
     default_propagation: Propagation = FifoPropagation()
@@ -146,6 +146,15 @@ class ReplicaOptions:
         return self._why_fifo_by_default
 
     @property
+    def _min_workers(self) -> int:
+        return 1 if self.min_workers is None else self.min_workers
+
+    @property
+    def repeats_rounds(self) -> bool:
+        """Whether the job must not apply a round that lacks a worker's examples."""
+        return waits_for_all(self.cutoff) and not (self.partial or self.elastic)
+
+    @property
     def divides_source(self) -> bool:
         return self.whole_batches and not self.pieces
 
@@ -163,7 +172,7 @@ class ReplicaOptions:
         if role.num_workers == 1 and is_fixed(cutoff):
             # Users try a script in one process before they give it a cluster.
             cutoff = FullSync()
-        options.check_faults(self.min_workers, self.connection.detection_seconds, role.num_workers)
+        options.check_faults(self._min_workers, self.connection.detection_seconds, role.num_workers)
         shares = self.worker_shares.in_cluster(role.num_workers)
         chosen = dataclasses.replace(
             self, cutoff=cutoff, pieces=pieces, worker_shares=shares, uses_network=spans_hosts(role)
@@ -214,7 +223,9 @@ class ReplicaOptions:
             history_rounds=self.history_rounds,
             history_bytes=self.history_bytes,
             deterministic=self.deterministic,
-            min_workers=self.min_workers,
+            min_workers=self._min_workers,
+            repeats_rounds=self.repeats_rounds,
+            waits_for_absent=self.repeats_rounds and self.min_workers is None,
             propagation=serialize_propagation(self.propagation),
             credit_bytes=getattr(self.propagation, "credit_bytes", 0),
             steps_ahead=int(self.is_prioritized or self._defers_by_default),

@@ -67,7 +67,8 @@ class SyncReplicasStrategy(KerasStrategy):
 
     Each worker computes gradients on its part of the global batch. An aggregation service averages
     them (all-reduce), and every worker applies the same result, so all workers hold identical
-    weights after each step. By default, a step waits for all workers.
+    weights after each step. By default, every update contains all examples of its batch: if a
+    worker is lost during `fit`, the others compute its part.
 
     The batch size that you pass to `fit` is the global batch size on any number of workers, so the
     learning rate needs no scaling. `evaluate`, `predict` and `save` run locally on the worker that
@@ -88,18 +89,16 @@ class SyncReplicasStrategy(KerasStrategy):
             docs/cutoffs.md. Default: `FullSync()`.
         worker_shares: The relative sizes of the workers' parts of each global batch in `fit`, for
             machines of unequal speed or memory. `[2, 1]` gives worker 0 two thirds. "auto" follows
-            the speeds that it measures, gives a lost worker's share to the others within a few
-            steps, and logs its list. The update remains that of one process. "auto" also works
-            with `cutoff=LearnedCutoff()`. A list also divides validation, and a single process
-            ignores it. See docs/cutoffs.md.
-            Default: equal parts.
+            the speeds that it measures, and logs its list. The update remains that of one process.
+            "auto" also works with `cutoff=LearnedCutoff()`. A list also divides validation, and a
+            single process ignores it. See docs/cutoffs.md. Default: equal parts.
         partial: Whether a straggler contributes the microbatches that it has finished. Use it if
             some batches take longer than others, such as long sequences. Requires an optimizer with
             `gradient_accumulation_steps`. Default: `False`.
         elastic: Whether workers may join and leave during training. The connected workers split
             each batch among themselves, so the global batch size stays constant. Use it to add
-            hosts, or in a custom loop; otherwise prefer `worker_shares="auto"`, which keeps overlap
-            and several devices per worker. See docs/elastic.md. Default: `False`.
+            hosts, or to survive a lost worker in a custom loop. It rules out overlap and several
+            devices per worker. See docs/elastic.md. Default: `False`.
         pieces: With `elastic`, the number of pieces (per-replica batches) into which each global
             batch is split. More pieces balance the load better on unequal machines; fewer pieces
             use a GPU more efficiently. Default: the smallest power of two that is at least twice
@@ -120,8 +119,9 @@ class SyncReplicasStrategy(KerasStrategy):
             computes the whole batch, which gains no speed. With `False`, each replica computes the
             step on its own examples, as with `backup_workers`, `partial`, or a `cutoff` without
             `worker_shares`. See docs/keras.md. Default: `True`.
-        min_workers: Training pauses while fewer workers than this are connected. Increase it if
-            updates from only a few workers would harm the model. Default: 1.
+        min_workers: Training pauses while fewer workers than this are connected. With any value,
+            the job also skips an absent worker's examples if no other worker can take them, as with
+            `whole_batches` or a custom loop. Default: `None`, which waits for that worker or fails.
         detection_seconds: Heartbeat timeout. The job stops waiting for a worker that has been
             unresponsive for this long, and readmits it as soon as it responds. Detection is faster
             if steps are short (down to 1 s) or the worker's machine is lost. Increase it if
@@ -245,7 +245,7 @@ class SyncReplicasStrategy(KerasStrategy):
         nonfinite: str = "pass",
         history_rounds: int = 4,
         history_bytes: int = 512 * 2**20,
-        min_workers: int = 1,
+        min_workers: int | None = None,
         detection_seconds: float = 3.0,
         limit_gbps: float | None = None,
         timeline: str | None = None,
@@ -357,6 +357,7 @@ class SyncReplicasStrategy(KerasStrategy):
             whole_batches=chosen.divides_source,
             waits_for_all=waits_for_all(chosen.cutoff),
             changes_shares=shares.is_auto,
+            repeats_rounds=chosen.repeats_rounds,
         )
         if chosen.deterministic and (rule := limit(Trait.DETERMINISTIC, chosen.traits())):
             worker.say_once(
@@ -478,10 +479,11 @@ class SyncReplicasStrategy(KerasStrategy):
             synchronizes = self._tracer.batch_statistics.synchronizes_all
             is_local = not (synchronizes or call.is_legacy) and has_local_layers(call.model)
             min_rows = MIN_NORMALIZED_ROWS if is_local else 1
-            memory = MemoryGuard(self._worker) if self._hooks.changes_shares else None
+            memory = MemoryGuard(self._worker, self._worker.turn_policy.worker_shares)
             of_fit = {
                 "division": self._division.for_fit(dataset, order, call, found, min_rows, memory),
                 "memory": memory,
+                "step_rows": found.step_rows,
                 "input_advice": InputAdvice(self._worker, call, found),
             }
             call.cleanup.enter_context(overriding.changed(self._hooks, of_fit))

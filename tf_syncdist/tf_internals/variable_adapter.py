@@ -29,6 +29,14 @@ MirroredVariable = private("tensorflow.python.distribute.values", "MirroredVaria
 # In this scope, Keras records assignments to weights instead of executing them.
 _in_stateless_scope = private("keras.src.backend.common.stateless_scope", "in_stateless_scope")
 
+# The public `tf.raw_ops.ReadVariableOp` takes twice as long, and each step calls it several times.
+_read_variable = private("tensorflow.python.ops.gen_resource_variable_ops", "read_variable_op")
+
+
+def read_copy(copy: tf.Variable) -> tf.Tensor:
+    """Returns the value of one device's copy of a variable, without waiting for that device."""
+    return _read_variable(copy.handle, copy.dtype)
+
 
 def variables_used_in(graph: tf.Graph) -> list[tf.Variable]:
     """Returns the variables that a graph uses; `graph.variables` is set only for a function."""

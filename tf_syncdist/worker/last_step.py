@@ -45,13 +45,15 @@ class _StepStart(NamedTuple):
         position: The latest hook.
         before: How many steps of the epoch were complete.
         after: How many will be complete afterwards.
-        values: Those of the noted variables; `None` if the step cannot be undone.
+        can_undo: Whether the script has no state that the step may have changed.
+        values: Those of the noted variables, if they suffice to undo the step.
     """
 
     run: int
     position: HookPosition
     before: int
     after: int
+    can_undo: bool
     values: list[tf.Tensor] | None
 
 
@@ -84,11 +86,10 @@ class LastStep:
         if self._noted is None and controller.step.site is not None:
             self._choose_variables(self._worker)
         if can_undo and self._is_small and controller.step.previous is None:
-            # These reads copy nothing, do not wait for a GPU, and are faster than `read_value`.
             copies = (variable_adapter.components(v)[0] for v in self._noted or ())
-            values = [tf.raw_ops.ReadVariableOp(resource=c.handle, dtype=c.dtype) for c in copies]
+            values = list(map(variable_adapter.read_copy, copies))
         if (position := controller.state.position) is not None:
-            self._start = _StepStart(controller.run, position, before, after, values)
+            self._start = _StepStart(controller.run, position, before, after, can_undo, values)
 
     def _choose_variables(self, worker: Worker) -> None:
         scalars = [v.value for v in self._saved() if not (len(v.shape) or v.trainable)]
@@ -149,9 +150,12 @@ class LastStep:
     def _undo(self, start: _StepStart) -> bool:
         """Returns whether the state is now the one at `start`."""
         assert self._worker is not None
-        if start.values is None or not start.before:
+        controller = self._worker.controller
+        if not (start.can_undo and start.before):
             return False
-        if not has_updated_nothing(self._worker.controller.step, start.run):
+        if controller.repeats.undo(start.run):
+            return True
+        if start.values is None or not has_updated_nothing(controller.step, start.run):
             return False
         variables.assign(self._noted or (), start.values)
         return True

@@ -91,7 +91,9 @@ def copy_rates(
 
     With `compares`, it also resyncs this worker if its weights have diverged.
     """
-    weights = epochs.fingerprints(excluded=rates) if compares else epochs.no_fingerprints()
+    # A peer may need this worker to repeat the last step before it can come here.
+    with controller.up_to_date():
+        weights = epochs.fingerprints(excluded=rates) if compares else epochs.no_fingerprints()
     own = read(rates)
     terms = [(Combination.ONE, own), *weights.terms]
     collective = _RATES.at(controller.run, controller.run, controller.state.fit)

@@ -68,16 +68,14 @@ def test_a_worker_without_memory_returns_to_the_size_that_worked(jobs):
     assert np.isfinite(job.common("full_memory", "weights")).all()
     assert job.each("full_memory", "sizes") == [[6] * 3] * 2
     messages = "".join(job.each("full_memory", "messages"))
-    assert re.search(r"run out of memory with \d+ examples per device, and returns to 6", messages)
+    assert re.search(r"run out of memory with \d+ examples per device, and its step", messages)
     assert "worker_shares=[1, 1]" in messages
     assert job.common("full_memory", "updates") == 2 * 20 and "diverged" not in messages
-    assert job.results[0]["full_memory"]["cut"] > 0
 
 
 def test_a_repeated_step_counts_once_in_the_metrics(jobs):
     job = jobs["prioritized"]
     assert set(job.common("full_memory", "logs")["steps"]) == {20}
-    assert "may count twice in the state of layers" in "".join(job.each("full_memory", "messages"))
 
 
 def test_a_paused_worker_continues_with_the_batch_of_the_job(jobs):

@@ -160,9 +160,7 @@ def write_records() -> None:
 
 if DRAW.seeded:
     keras.utils.set_random_seed(1)
-# On a busy machine, no worker but the restarted one may be left out.
 strategy = tf_syncdist.SyncReplicasStrategy(
-    min_workers=DRAW.workers - (interruption_control.read_plan().get("victim") is not None),
     detection_seconds=60,
     connect_timeout_seconds=150,
     timeout_seconds=300,

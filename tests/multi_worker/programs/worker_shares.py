@@ -229,8 +229,7 @@ def full_memory():
     normalization = functools.partial(layers.BatchNormalization, synchronized=True)
     dense = functools.partial(layers.Dense, 4)
     model = compiled(Counted, dense, Full, normalization, dense)
-    result = fit(prepared(240), model=model) | {"updates": int(model.optimizer.iterations.numpy())}
-    return result | {"cut": sum(count.memory for count in STRATEGY.report().examples)}
+    return fit(prepared(240), model=model) | {"updates": int(model.optimizer.iterations.numpy())}
 
 
 def resumed():

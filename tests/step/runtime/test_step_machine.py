@@ -14,14 +14,13 @@ from tf_syncdist.step.runtime.step_machine import (
     Deferred,
     Finish,
     FitChanged,
+    Incomplete,
     Jump,
-    Kept,
     Lag,
     Mode,
     Phase,
     Received,
     Restored,
-    Retryable,
     Round,
     ScriptChecked,
     Signal,
@@ -36,11 +35,15 @@ UPDATE = Deferred(plan=None, buffers=[], settings=[])
 SENT = Sums(all_reduces=1, deferred=UPDATE)
 LOST = SENT._replace(is_lost=True)
 WITHHOLDING = Sums(is_withholding=True, has_withheld=True)
-KEPT = Attempt(is_retryable=True, kept=([1],))
-FAILED = KEPT._replace(has_failed=True, to_repeat=([1],))
+SURVIVORS = frozenset({0, 2})
+ATTEMPT = Attempt("batch", shares=(2, 1, 1))
+REPEAT = ATTEMPT._replace(is_repeat=True)
+PASS = ATTEMPT._replace(is_partial=True)
 
 DEFERRED = Step(4, Phase.DEFERRED, site=SITE, contributes=True, sums=SENT)
 APPLYING = DEFERRED._replace(phase=Phase.APPLYING)
+INTERRUPTED = UPDATE._replace(applied=1, settings=["rate"])
+INCOMPLETE = DEFERRED._replace(sums=Sums(1, deferred=INTERRUPTED, survivors=SURVIVORS))
 IDLE = Step(5, site=SITE)
 PREPARING = Step(5, Phase.PREPARING, site=SITE)
 RUNNING = Step(5, Phase.RUNNING, site=SITE, contributes=True)
@@ -55,6 +58,7 @@ ENDING = RUNNING._replace(phase=Phase.ENDING)
         (Checked(Round.OPEN, is_layered=False), Mode.COMPUTE, True, (Action.START_TIMER,)),
         (Checked(Round.OPEN, is_empty=True), Mode.REPLAY, True, ()),
         (Checked(Round.RESTING), Mode.REPLAY, False, ()),
+        (Checked(Round.ABSTAINING), Mode.REPLAY, False, (Action.SEND_LATE,)),
         (Checked(Round.CLOSED), Mode.REPLAY, False, ()),
         (Checked(Round.CLOSED, is_empty=True), Mode.REPLAY, False, ()),
         (Checked(Round.CLOSED, can_replay=False), Mode.COMPUTE, False, (Action.EXPLAIN,)),
@@ -115,39 +119,67 @@ TRANSITIONS = {
     ),
     "the sums are gone": (PREPARING, Checked(Round.GONE), {}, [Action.CATCH_UP]),
     "settled during the check": (PREPARING, Checked(Round.CLOSED, had_previous=True), {}, []),
-    "another attempt": (
-        RUNNING._replace(mode=Mode.CONTINUE, attempt=FAILED),
-        Begin(OTHER_SITE),
-        {"site": OTHER_SITE, "mode": Mode.COMPUTE, "attempt": FAILED._replace(has_failed=False)},
+    "fit gives the batch": (IDLE, ATTEMPT, {"attempt": ATTEMPT}, []),
+    "an incomplete result": (
+        RUNNING,
+        Incomplete(SURVIVORS),
+        {"sums": Sums(survivors=SURVIVORS)},
         [],
     ),
-    "attempts begin": (IDLE, Retryable(True), {"attempt": Attempt(True)}, []),
-    "a result is kept": (RUNNING, Kept([1]), {"attempt": Attempt(kept=([1],))}, []),
-    "a failure after kept results": (
-        RUNNING._replace(sums=Sums(1), attempt=KEPT),
-        Signal.FAILED,
-        {"attempt": FAILED},
-        [],
+    "its attempt is discarded": (
+        RUNNING._replace(attempt=ATTEMPT),
+        Signal.DISCARD,
+        {"phase": Phase.IDLE, "attempt": REPEAT},
+        [Action.CLEAR_ERROR],
     ),
-    "a failure after the gradients' result": (
-        RUNNING._replace(sums=Sums(2), attempt=KEPT),
-        Signal.FAILED,
-        {},
-        [],
-    ),
-    "a failure in a deferred update": (RUNNING._replace(previous=DEFERRED), Signal.FAILED, {}, []),
-    "a failure in a replay": (RUNNING._replace(mode=Mode.REPLAY), Signal.FAILED, {}, []),
-    "a kept result is reused": (
-        RUNNING._replace(attempt=KEPT._replace(to_repeat=([1],))),
-        Signal.REPEATED,
-        {"attempt": KEPT},
-        [],
-    ),
-    "a new step keeps only the lag": (
-        IDLE._replace(attempt=KEPT, lag=Lag(9)),
+    "a repetition uses the next all-reduces": (
+        IDLE._replace(attempt=REPEAT, sums=Sums(2, survivors=SURVIVORS)),
         Begin(SITE),
-        {"phase": Phase.PREPARING, "attempt": Attempt(True)},
-        [Action.SERVE_STATE],
+        {"phase": Phase.PREPARING, "sums": Sums(2), "attempt": REPEAT._replace(first_all_reduce=2)},
+        [],
+    ),
+    "an incomplete deferred result": (
+        RUNNING._replace(previous=DEFERRED._replace(sums=Sums(1, deferred=INTERRUPTED))),
+        Incomplete(SURVIVORS, applied=1),
+        {"previous": INCOMPLETE},
+        [],
+    ),
+    "nobody applies it": (IDLE._replace(previous=INCOMPLETE), Signal.SETTLE, {}, []),
+    "the step after it starts anew": (
+        RUNNING._replace(previous=INCOMPLETE, attempt=ATTEMPT),
+        Signal.DISCARD,
+        {"phase": Phase.IDLE, "attempt": Attempt("batch")},
+        [Action.CLEAR_ERROR],
+    ),
+    "its step becomes the current one": (
+        IDLE._replace(previous=INCOMPLETE),
+        Signal.REWIND,
+        INCOMPLETE._replace(phase=Phase.IDLE, attempt=Attempt(interrupted=INTERRUPTED))._asdict(),
+        [],
+    ),
+    "its repetition keeps the learning rate and the applied buckets": (
+        RUNNING._replace(attempt=Attempt(interrupted=INTERRUPTED)),
+        UPDATE,
+        {"sums": Sums(1, deferred=INTERRUPTED)},
+        [],
+    ),
+    "an earlier batch of the update keeps the number": (
+        RUNNING._replace(attempt=REPEAT._replace(is_earlier=True)),
+        Finish(),
+        {"phase": Phase.IDLE},
+        [],
+    ),
+    "a pass ends": (
+        RUNNING._replace(attempt=PASS),
+        Finish(),
+        {"attempt": PASS._replace(continues=True)},
+        [],
+    ),
+    "the next pass": (
+        RUNNING._replace(mode=Mode.CONTINUE, attempt=PASS._replace(continues=True)),
+        Begin(OTHER_SITE),
+        {"site": OTHER_SITE, "mode": Mode.COMPUTE, "attempt": PASS},
+        [],
     ),
     "an elastic share": (RUNNING, Computed(0.25), {"share": 0.25}, []),
     "an omitted microbatch": (RUNNING, Signal.OMIT, {"mode": Mode.REPLAY}, []),
@@ -270,9 +302,9 @@ TRANSITIONS = {
     "lost callbacks": (IDLE, ScriptChecked(True), {"lag": Lag(lacks_script_state=True)}, []),
     "the job is over": (PREPARING, Signal.CUT_SHORT, {"lag": Lag(is_cut_short=True)}, []),
     "aborted": (
-        RUNNING._replace(previous=DEFERRED, attempt=FAILED),
+        RUNNING._replace(previous=DEFERRED, attempt=REPEAT),
         Signal.ABORT,
-        {"phase": Phase.IDLE, "previous": None, "attempt": Attempt(True)},
+        {"phase": Phase.IDLE, "previous": None, "attempt": Attempt()},
         [],
     ),
     "joining": (IDLE._replace(sums=LOST), Jump(9), {"number": 9}, []),

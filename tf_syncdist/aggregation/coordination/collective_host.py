@@ -123,9 +123,8 @@ class CollectiveHost(JobPart):
         roster, rounds = self._roster, self._rounds
         is_over = self._quorum.state.job_over is not None
         is_paused = len(roster.counted) < self._hello.min_workers and not is_over
-        job = JobProgress(
-            self._clock(), roster.counted, roster.needed, rounds.begun, self._cutoff, is_paused
-        )
+        live, now = roster.counted, self._clock()
+        job = JobProgress(now, live, roster.needed, rounds.begun, self._cutoff, is_paused, is_over)
         while True:
             for key, (arrivals, _, _) in list(self._open.items()):
                 arrivals.is_superseded = arrivals.rule.is_ordered and self._has_later(key)

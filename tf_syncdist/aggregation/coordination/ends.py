@@ -61,6 +61,8 @@ class Ends(JobPart):
     def finished(self, worker: int, step: int, fault: pb.Fault = pb.NO_FAULT) -> None:
         """Ends the job because `worker`'s script finished after `step` steps."""
         self.finished_workers.add(worker)
+        if step:
+            self._rounds.finished.add(worker)
         # A script that exits before its first step does not determine the job's length.
         end, over = self._rounds.end(step), self._quorum.state.job_over
         if step and (over is None or (end, worker) < (over.step, over.worker)):
@@ -116,6 +118,9 @@ class Ends(JobPart):
         if is_common:
             # All workers read the same input, so slower workers will run out at the same step.
             left -= {w for w in left if rounds.position(w) < first}
+        elif self._hello.waits_for_absent and not rounds.finished:
+            # An absent worker's own input may be the longest one.
+            left = frozenset(range(rounds.num_workers)).difference(without_input)
         if not left:
             # This may replace a later end: any worker that had started a later step has
             # disconnected. The slices that it closed count toward the first step of the next pass.

@@ -1,9 +1,15 @@
-"""Records the schedule of automatic shares in the job metadata."""
+"""Records the schedule of the workers' shares in the job metadata."""
 
 from tf_syncdist.aggregation.reduce.contributions import check_seconds
 from tf_syncdist.aggregation.workers.part import JobPart, Shard
 from tf_syncdist.balancing.proportions import Shares, holders
-from tf_syncdist.balancing.share_schedule import Load, ShareChange, ShareScheduler, first_step
+from tf_syncdist.balancing.share_schedule import (
+    Load,
+    ShareChange,
+    ShareScheduler,
+    first_step,
+    following_members,
+)
 from tf_syncdist.option_table import Trait
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
@@ -17,10 +23,12 @@ class ShareChanges(JobPart):
     def __init__(self, shard: Shard) -> None:
         super().__init__(shard)
         self._scheduler = ShareScheduler(shard.hello.num_workers)
-        self._is_active = Trait.AUTO_SHARES in shard.traits and not self._rounds.follows
+        self._follows_speeds = Trait.AUTO_SHARES in shard.traits
+        has_shares = self._follows_speeds or shard.hello.repeats_rounds
+        self._is_active = has_shares and not self._rounds.follows
 
     def record(self, worker: int, message: pb.StepFinished) -> None:
-        if not self._is_active:
+        if not self._follows_speeds:
             return
         load = Load(*(getattr(message.load, name) for name in Load._fields))
         for value in load:
@@ -36,7 +44,10 @@ class ShareChanges(JobPart):
         previous = self._rounds.runs_announced - 1
         present = self._present(previous, schedule[-1].shares if schedule else in_use)
         first = first_step(step, previous, first_changeable)
-        extended = self._scheduler.extended(schedule, first, present, in_use)
+        if self._follows_speeds:
+            extended = self._scheduler.extended(schedule, first, present, in_use)
+        else:
+            extended = following_members(schedule, first, present, self._hello.num_workers)
         if extended is not schedule:
             self._quorum.write(share_changes=[pb.ShareChange(**c._asdict()) for c in extended])
 

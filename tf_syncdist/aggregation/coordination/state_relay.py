@@ -298,7 +298,9 @@ class StateRelay(JobPart):
         at, position = self._rounds.position(receiver), self._rounds.position
         able = [w for w in self._roster.state_sources if w != receiver and position(w) >= at]
         if asked.needs_step:
-            able = [w for w in able if position(w) > asked.step or w in self._roster.done]
+            # A peer may be waiting for the receiver within that step.
+            begun = self._rounds.begun if self._hello.waits_for_absent else position
+            able = [w for w in able if begun(w) > asked.step or w in self._roster.done]
         further = [w for w in able if position(w) > at]
         # With deferred updates, the receiver can be one step ahead of a healthy worker.
         nearby = [w for w in self._roster.state_sources if w != receiver and position(w) >= at - 1]

@@ -19,6 +19,7 @@ class JobProgress(NamedTuple):
         cutoff: Applies the straggler policy to the time of the first data, the number of workers
             that have arrived, and the workers that are still awaited.
         is_paused: Whether training waits until `min_workers` workers are live again.
+        is_over: Whether a worker's script has ended the job.
     """
 
     now: float
@@ -27,6 +28,7 @@ class JobProgress(NamedTuple):
     steps_begun: Callable[[int], int]
     cutoff: Callable[[float, int, set[int]], Decision]
     is_paused: bool = False
+    is_over: bool = False
 
 
 @dataclasses.dataclass(eq=False)
@@ -84,7 +86,9 @@ class Arrivals:
         workers = set(job.live if wait_for == pb.WAIT_FOR_LIVE else job.needed)
         if self.rule.among:
             workers &= set(self.rule.among)
-        if wait_for == pb.WAIT_FOR_NONE:
+        if wait_for == pb.WAIT_FOR_ABSENT and not job.is_over:
+            workers = set(self.rule.among)
+        elif wait_for == pb.WAIT_FOR_NONE:
             workers = set()
         elif wait_for == pb.WAIT_FOR_LOWEST:
             workers = set(sorted(workers)[:1])

@@ -41,7 +41,7 @@ class LeftOutExamples(JobPart):
         if not report.HasField("input") or report.outcome == pb.MISSED:
             return
         given = report.input
-        if given.is_skipped or 0 < given.cut_fraction <= 1:
+        if given.is_skipped:
             self._ledger.add_omitted(worker, report)
         if progress.unused is not None:
             self._record_round(worker, report, progress.unused)

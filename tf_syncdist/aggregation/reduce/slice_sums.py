@@ -237,5 +237,6 @@ def told_of(closed: Closed, **more: Any) -> pb.Result:
         dtype=spec.dtype.upper(),
         elements=spec.elements,
         layout=spec.layout,
+        absence=closed.absence,
         **more,
     )

@@ -11,7 +11,7 @@ from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
 # The job state carries the counts, so those of older `fit` calls are merged.
 _MAX_COUNTS = 16
-_SUMMED = ("updates", "total", "late", "absent", "nonfinite", "memory", "rescaling")
+_SUMMED = ("updates", "total", "late", "absent", "nonfinite", "rescaling")
 # A healthy job skips this many steps while its loss scale settles, and this fraction of later ones.
 _SETTLING_STEPS, _RESCALING_FRACTION = 16, 0.01
 
@@ -74,6 +74,8 @@ class ExampleLedger:
         count.total += batches * used
         self.absent = {w for w, (_, withheld) in unused.items() if not (withheld or w in present)}
         lacking = {} if self._is_elastic else unused
+        if report.input.is_complete:
+            lacking = {w: (part, True) for w, (part, withheld) in unused.items() if withheld}
         missing = {w: fraction * self._part(w, size) for w, (fraction, _) in lacking.items()}
         dropped = sum(missing.values()) / (size or 1) / read
         for worker in filter(missing.get, missing):
@@ -104,7 +106,6 @@ class ExampleLedger:
             return
         part = 0 if report.input.has_overflowed else self._part(worker, report.input.batch_size)
         count.late += part * report.input.is_skipped
-        count.memory += part * report.input.cut_fraction
 
     def _part(self, worker: int, size: int) -> float:
         """Returns a worker's examples of a batch, as `assignment.bounds` divides it."""

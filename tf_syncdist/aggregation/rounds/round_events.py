@@ -46,6 +46,7 @@ class Closed(NamedTuple):
     reason: str
     spec: SliceSpec
     zeros: int = 0  # How many further workers count as zeros, because their input has ended.
+    absence: int = 0  # The `pb.Absence` that makes it incomplete.
 
 
 class Receipt(NamedTuple):

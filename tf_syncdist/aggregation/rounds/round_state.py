@@ -10,12 +10,14 @@ from tf_syncdist.aggregation.rounds.example_ledger import ExampleLedger
 from tf_syncdist.aggregation.rounds.round_events import SliceKey, SliceSpec, WorkerCounts
 from tf_syncdist.aggregation.rounds.round_timer import RoundTimer
 from tf_syncdist.aggregation.rounds.worker_times import WorkerTimes
+from tf_syncdist.balancing.proportions import holders
 from tf_syncdist.control.quorum import Quorum
 from tf_syncdist.control.roster import Roster
 from tf_syncdist.cutoff import FullSync, SliceView
 from tf_syncdist.cutoff.planning import CutoffPolicy, Decision, Plan
 from tf_syncdist.cutoff.policies.registry import is_fixed
 from tf_syncdist.propagation.slices import ITEM_BYTES
+from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
 # Also of rounds without many bytes no more are kept, for a worker that is that far behind.
 _MOST_RUNS = 100_000
@@ -36,6 +38,8 @@ class SliceState:
         closed: Whether no more are accepted.
         ask_at: With how many contributions to ask the policy again, if nothing else changes before.
         sparse_bytes: The size of the result, if it is known and holds only some rows.
+        shares: The workers' shares of the batch, if they differ. A repeated round has new ones.
+        on_absence: What to do if a worker with a share is missing.
     """
 
     spec: SliceSpec
@@ -49,6 +53,8 @@ class SliceState:
     closed: bool = False
     ask_at: int = 0
     sparse_bytes: int | None = None
+    shares: tuple[int, ...] = ()
+    on_absence: pb.Absence = pb.SKIP
 
     @property
     def nbytes(self) -> int:
@@ -123,8 +129,9 @@ class RoundState:
         follows: Whether another shard is the coordinator.
         quorum: Who may go on without the others; by default anybody may.
         is_timed: Whether it is told how long the workers took.
-        elastic: Whether it depends on who is there how many exchanges a run has. A worker with
-            another number was cut off, and is going to be given the others' state.
+        elastic: Whether the workers that are present share out the pieces of each batch.
+        repeats: Whether they repeat incomplete rounds. In both cases, a worker that was cut off
+            may count other all-reduces in a step, and will restore the others' state.
 
     Attributes:
         cutoff: The policy, or what has taken its place.
@@ -137,6 +144,7 @@ class RoundState:
         kept_bytes: Size of all results that are kept, runs in progress included.
         exchanges: How many exchanges each run had that is over and kept.
         without_input: From which run on a worker has no input, as far as one has said so.
+        finished: The workers whose scripts have ended the job. No slice waits for them.
         plan: The plan for the round in progress, if there is one.
         wake_at: When to call `tick` if nothing arrives before, in seconds.
     """
@@ -153,6 +161,7 @@ class RoundState:
         quorum: Quorum | None = None,
         is_timed: bool = True,
         elastic: bool = False,
+        repeats: bool = False,
     ) -> None:
         self.num_workers = num_workers
         self.replicas_to_aggregate = policy.replicas_to_aggregate(num_workers)
@@ -171,7 +180,8 @@ class RoundState:
         self.steps_ahead = steps_ahead
         self.follows = follows
         self._is_timed = is_timed
-        self._elastic = elastic
+        # The coordinator invalidates such a worker's steps, so it can still detect other programs.
+        self._has_varying_counts = elastic or (repeats and follows)
         # The last run that was over when a worker wanted one more exchange in it.
         self._too_short: int | None = None
         self.stalled: set[int] = set()
@@ -183,7 +193,8 @@ class RoundState:
         # The step after the last one that was abandoned, because a `fit` had failed.
         self._abandoned_until = 0
         self.without_input: dict[int, int] = {}
-        # Those of them that count as zeros in a sum.
+        self.finished: set[int] = set()
+        # Those without input that count as zeros in a sum.
         self._counts_as_zeros: set[int] = set()
         # Changes whenever others can contribute than before, if the roster does not.
         self._version = 0
@@ -243,9 +254,23 @@ class RoundState:
         return sorted(there - set(arrivals) - self._not_to_come(run))
 
     def lacking(self) -> list[int]:
-        """Returns the workers of which some have to come back before any slice closes."""
-        lost = set(range(self.num_workers)) - self.roster.counts_for_minimum
-        return [] if self._are_enough() else sorted(lost)
+        """Returns the workers of which some have to come back before the round can close."""
+        if not self._are_enough():
+            return sorted(set(range(self.num_workers)) - self.roster.counts_for_minimum)
+        slices = self._runs[self.runs_over].slices if self.runs_over in self._runs else {}
+        waiting = (state for state in slices.values() if state.on_absence == pb.WAIT)
+        return sorted({w for state in waiting for w in self._missing_shares(self.runs_over, state)})
+
+    def _missing_shares(self, run: int, state: SliceState) -> set[int]:
+        """Returns the workers that have examples for a slice, but have not sent anything for it."""
+        if state.on_absence == pb.SKIP or len(state.contributors) == self.num_workers:
+            return set()
+        if state.on_absence == pb.WAIT and self.finished:
+            # The others take a last step or two, until they have learned that the job has ended.
+            return set()
+        missing = {*holders(state.shares, self.num_workers)} - state.withheld
+        missing -= state.contributors.keys()
+        return {worker for worker in missing if self.without_input.get(worker, math.inf) > run}
 
     def to_come(self, run: int) -> frozenset[int]:
         """Returns the workers from which values for a run may come, or have come."""

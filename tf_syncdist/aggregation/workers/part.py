@@ -96,6 +96,7 @@ class Shard:
                 quorum=self.quorum,
                 is_timed=bool(record_trace) or not is_fixed(self.policy),
                 elastic=hello.elastic,
+                repeats=hello.repeats_rounds,
             )
         except ValueError as e:
             raise invalid(str(e)) from e

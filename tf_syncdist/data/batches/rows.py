@@ -30,25 +30,25 @@ class Part(NamedTuple):
         number: The position of the global batch in its iterator.
         extent: An empty tensor with one row for each example of the global batch. Python can read
             its shape without waiting for a device.
+        raw: Within a pipeline, the unprepared examples of the global batch; see `step_rows.py`.
     """
 
     batch: Any
     share: Any
     number: Any
     extent: Any = None
+    raw: Any = None
 
 
 class ExpectedPart(NamedTuple):
-    """A `Part` that was prepared before its shares were certain; see `scheduled_rows.py`.
+    """A `Part` for the shares that were expected when it was prepared; see `scheduled_rows.py`.
 
     Attributes:
         part: The part.
-        raw: The whole batch from which it was prepared.
         portion: The three numbers by which `portion_of` has sliced it.
     """
 
     part: Part
-    raw: Any
     portion: Any
 
 
@@ -108,23 +108,26 @@ def part(batch: Any, index: Any, pieces: int, number: Any, shares: Sequence[int]
 
 def portion_of(batch: Any, portion: tf.Tensor, number: Any) -> Part:
     """Like `part`. `portion` has the sum of the earlier shares, this one, and the sum of all."""
-    before, own, total = tf.unstack(portion)
-
-    def edges(size: tf.Tensor) -> tuple[tf.Tensor, tf.Tensor]:
-        return before * size // total, (before + own) * size // total
+    _, own, total = tf.unstack(portion)
 
     def slice_tensor(tensor: Any) -> Any:
         if not has_batch_axis(tensor):
             return tensor
-        start, stop = edges(row_count(tensor))
+        start, stop = edges(portion, row_count(tensor))
         return _between(tensor, start, tf.maximum(stop, start + 1))
 
     if not any(map(has_batch_axis, tf.nest.flatten(batch))):
         return Part(batch, share_of(own, total), number, extent_of(0))
     size = batch_size(batch)
-    start, stop = edges(size)
+    start, stop = edges(portion, size)
     rows = tf.nest.map_structure(slice_tensor, batch)
     return Part(rows, share_of(stop - start, size), number, extent_of(size))
+
+
+def edges(portion: tf.Tensor, size: tf.Tensor) -> tuple[tf.Tensor, tf.Tensor]:
+    """Returns the start and stop row of a portion."""
+    before, own, total = tf.unstack(portion)
+    return before * size // total, (before + own) * size // total
 
 
 def batch_of(element: Any) -> Any:
@@ -213,9 +216,8 @@ def for_devices(whole: Any, devices: int, min_rows: int = 1) -> Any:
         lambda v: tf.constant(v) if isinstance(v, np.ndarray) else v, whole.batch
     )
     parts = [part(batch, i, devices, whole.number) for i in range(devices)]
-    return variable_adapter.per_replica(
-        [p._replace(share=p.share * whole.share, extent=whole.extent) for p in parts]
-    )
+    parts = [p._replace(share=p.share * whole.share, extent=whole.extent) for p in parts]
+    return variable_adapter.per_replica(parts)._replace(raw=whole.raw)
 
 
 def rotation_in_step(step: int, pieces: int) -> int:

@@ -254,11 +254,11 @@ def _concatenate(dataset: tf.data.Dataset, first: Deferred, second: Deferred) ->
         return None
 
     def wrapped(is_first: bool, side: Deferred) -> tf.data.Dataset:
-        def wrap(raw: Any) -> Either:
+        def tag(raw: Any) -> Either:
             size, digest = element_sizes.measure(raw), _digest(raw, side)
             return _either(is_first, size, digest, side.source.element_spec, raw)
 
-        return map_elements(side.source, wrap)
+        return map_elements(side.source, tag)
 
     sizes = [first.max_bytes, second.max_bytes]
     max_bytes = element_sizes.total(sizes) and max(filter(None, sizes)) + element_sizes.EITHER_BYTES
@@ -279,14 +279,15 @@ def _digest(raw: Any, deferred: Deferred) -> tf.Tensor:
 
 
 def _either(is_first: bool, size: tf.Tensor, digest: tf.Tensor, spec: Any, value: Any) -> Either:
-    return Either(tf.stack([tf.constant(is_first, tf.int64), size, digest]), _wrap(spec, value))
+    return Either(tf.stack([tf.constant(is_first, tf.int64), size, digest]), wrap(spec, value))
 
 
-def _wrap(spec: Any, element: Any) -> tf.Tensor:
+def wrap(spec: Any, element: Any) -> tf.Tensor:
+    """Returns an element as one scalar, without copying its tensors."""
     return tf.raw_ops.OptionalFromValue(components=input_adapter.to_flat_tensors(spec, element))
 
 
-def _unwrap(spec: Any, value: tf.Tensor) -> Any:
+def unwrap(spec: Any, value: tf.Tensor) -> Any:
     specs = input_adapter.flat_tensor_specs(spec)
     tensors = tf.raw_ops.OptionalGetValue(
         optional=value,
@@ -301,7 +302,7 @@ def _on_side(is_first: bool, side: Deferred) -> list[DeferredMap]:
 
     def apply(spec: Any, stage: DeferredMap, either: Either, site: CallSite) -> Either:
         def transform() -> tf.Tensor:
-            return _wrap(stage.spec, stage.apply(_unwrap(spec, either.value), site))
+            return wrap(stage.spec, stage.apply(unwrap(spec, either.value), site))
 
         is_on_side = tf.equal(either.header[0], int(is_first))
         return either._replace(
@@ -320,6 +321,6 @@ def _then_unwrap(stages: list[DeferredMap], spec: Any) -> tuple[DeferredMap, ...
     *before, last = stages
 
     def apply(either: Either, site: CallSite) -> Any:
-        return _unwrap(spec, last.apply(either, site).value)
+        return unwrap(spec, last.apply(either, site).value)
 
     return (*before, last._replace(apply=apply, spec=spec))

@@ -5,17 +5,20 @@ agreement on the end of per-worker input (`batch_chooser.py`) has no sizes, and 
 without input as lost. It does not import TensorFlow.
 """
 
+import dataclasses
 import math
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 import numpy as np
 
+from tf_syncdist.balancing.proportions import holders
 from tf_syncdist.data.batches.step_control import StepControl
 from tf_syncdist.data.order.input_marks import pinned_indices
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.collectives.description import Collective, Yields
 from tf_syncdist.transport.collectives.reductions import Combination
+from tf_syncdist.transport.session.absent_workers import awaiting_absent
 from tf_syncdist.transport.session.session import Session
 
 # One exchange covers this many steps. A larger window saves round trips, but holds more batches.
@@ -120,10 +123,14 @@ class StepSizes:
         number, place = divmod(step, WINDOW)
         sizes = np.zeros(WINDOW + 1)
         sizes[place : place + len(own_sizes)] = own_sizes
+        exchange, config = _SIZES.at(step, self._key, self._epoch, number), self._session.config
+        if config.waits_for_absent:
+            among = holders(self._session.worker_shares, config.num_workers)
+            exchange = dataclasses.replace(exchange, wait=pb.WAIT_FOR_ABSENT, among=among)
         # A collective may name only a step that this worker has reported as complete.
-        with self._controller.up_to_date():
+        with self._controller.up_to_date(), awaiting_absent(self._session):
             gathered = collectives.all_gather(
-                _SIZES.at(step, self._key, self._epoch, number),
+                exchange,
                 None,
                 [(Combination.SUM, sizes), (Combination.LARGEST, step + len(own_sizes))],
             )
@@ -133,7 +140,7 @@ class StepSizes:
         if end <= (number + 1) * WINDOW:
             collectives.barrier(_END.at(None, self._key, self._epoch, int(end)))
         # The aggregator scales the gradients by the same factor for workers that are absent.
-        shares = self._session.worker_shares or (1,) * self._session.config.num_workers
+        shares = self._session.worker_shares or (1,) * config.num_workers
         of_present = sum(shares[worker] for worker in gathered.values)
         return _Window(number, (totals * sum(shares) / max(of_present, 1)).tolist(), end)
 

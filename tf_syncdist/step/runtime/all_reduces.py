@@ -8,7 +8,7 @@ from tf_syncdist.propagation.slices import ExchangePlan, TensorSpec
 from tf_syncdist.step.runtime.bucket_plans import BucketPlans
 from tf_syncdist.step.runtime.step_driver import StepDriver, remember_first_error
 from tf_syncdist.step.runtime.step_exchanges import StepExchanges, zeros
-from tf_syncdist.step.runtime.step_machine import Kept, Signal
+from tf_syncdist.step.runtime.step_machine import Signal
 from tf_syncdist.step.runtime.step_measurements import StepMeasurements
 
 
@@ -60,8 +60,7 @@ class AllReduces:
         """Sends one bucket of the next all-reduce, as soon as it has been computed."""
         with remember_first_error(self._driver):
             step, buckets = self._driver.step, plan.buckets[number : number + 1]
-            if not step.attempt.to_repeat:
-                self._exchanges.send(step, self.plans.in_step(step, plan), plan, buckets, arrays)
+            self._exchanges.send(step, self.plans.in_step(step, plan), plan, buckets, arrays)
 
     def exchange_last(
         self, plan: ExchangePlan, number: int, arrays: Sequence[np.ndarray], in_place: bool = True
@@ -70,13 +69,10 @@ class AllReduces:
         driver = self._driver
         with remember_first_error(driver):
             step = driver.step
-            # The kept results are copies, because TensorFlow may compute in place.
-            if step.attempt.to_repeat:
-                driver.handle(Signal.REPEATED)
-                return [np.array(each) for each in step.attempt.to_repeat[0]]
-            sums = self._exchanges.receive(step, self._send_rest(plan, number, arrays), in_place)
-            if driver.step.keeps_result(len(plan.specs)):
-                driver.handle(Kept([np.array(each) for each in sums]))
+            used = self._send_rest(plan, number, arrays)
+            if step.only_collects:
+                return self._exchanges.end_pass(plan)
+            sums = self._exchanges.receive(step, used, in_place)
             self._measurements.timeline.applies(step.number)
             return sums
 
@@ -84,26 +80,37 @@ class AllReduces:
         """Like `exchange_last`, but defers the update. `arrays` starts with its two settings."""
         with remember_first_error(self._driver):
             used = self._send_rest(plan, number, arrays[2:])
-            # TensorFlow may reuse the memory of the settings.
-            self._exchanges.defer(self._driver.step, used, [np.array(s) for s in arrays[:2]])
+            if self._driver.step.only_collects:
+                self._exchanges.end_pass(plan)
+                return
+            self._exchanges.defer(self._driver.step, used, arrays[:2])
             self._measurements.record_deferral()
 
     def keep_unless_known(self, flags: Sequence[np.ndarray]) -> list[np.ndarray]:
         """Withholds overflowed values if the sum of the workers' overflow flags omits this one."""
         own, total = flags
         with remember_first_error(self._driver):
-            if np.any(own) and not np.any(total):
+            if np.any(own) and not (np.any(total) or self._driver.step.only_collects):
                 self._driver.handle(Signal.WITHHOLD)
             return [total]
 
-    def stored(self, plan: ExchangePlan) -> list[np.ndarray]:
-        """Returns the sums of the next all-reduce in a replay."""
-        driver = self._driver
-        with remember_first_error(driver):
-            used = self.plans.in_step(driver.step, plan)
-            if driver.step.contributes:
-                self._exchanges.send(driver.step, used, plan, plan.buckets, zeros(plan))
-            return self._exchanges.receive(driver.step, used)
+    def stored(self, plan: ExchangePlan, is_deferrable: bool = False) -> list[np.ndarray]:
+        """Returns the sums of the next all-reduce in a replay; see `StepExchanges.receive`."""
+        with remember_first_error(self._driver):
+            used = self._send_zeros(plan)
+            return self._exchanges.receive(self._driver.step, used, is_deferrable=is_deferrable)
+
+    def defer_stored(self, plan: ExchangePlan, settings: Sequence[np.ndarray]) -> None:
+        """Like `stored`, in a replay that completes a deferred update."""
+        with remember_first_error(self._driver):
+            self._exchanges.defer(self._driver.step, self._send_zeros(plan), settings)
+
+    def _send_zeros(self, plan: ExchangePlan) -> ExchangePlan:
+        step = self._driver.step
+        used = self.plans.in_step(step, plan)
+        if step.contributes:
+            self._exchanges.send(step, used, plan, plan.buckets, zeros(plan))
+        return used
 
     def _send_rest(
         self, plan: ExchangePlan, number: int, arrays: Sequence[np.ndarray]

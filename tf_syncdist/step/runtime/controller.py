@@ -15,9 +15,11 @@ from tf_syncdist.step.runtime.bucket_plans import BucketPlans
 from tf_syncdist.step.runtime.common_notices import CommonNotices
 from tf_syncdist.step.runtime.deferred_updates import DeferredUpdates
 from tf_syncdist.step.runtime.input_passes import InputPasses
-from tf_syncdist.step.runtime.interfaces import Attempts, StepRecord, VariableStore
+from tf_syncdist.step.runtime.interfaces import StepRecord, VariableStore
+from tf_syncdist.step.runtime.passes import Passes
+from tf_syncdist.step.runtime.repeats import Repeats
 from tf_syncdist.step.runtime.state_sync import StateSync
-from tf_syncdist.step.runtime.step_driver import remember_first_error
+from tf_syncdist.step.runtime.step_driver import IncompleteRound, remember_first_error
 from tf_syncdist.step.runtime.step_exchanges import StepExchanges
 from tf_syncdist.step.runtime.step_machine import Action, Mode, Phase, Round, Signal, Step
 from tf_syncdist.step.runtime.step_measurements import StepMeasurements
@@ -79,9 +81,9 @@ class RunController:
         )
         plans = BucketPlans(session, cut, reports, overlaps and nonfinite == "pass", has_schedules)
         self.all_reduces = AllReduces(self, plans, exchanges, measurements)
-        self.deferred = DeferredUpdates(
-            self, self._changed, session, self.input, exchanges, measurements, self._on_settle
-        )
+        self.repeats = Repeats(self, session, Passes(self, exchanges))
+        parts = self.input, exchanges, measurements, self.repeats
+        self.deferred = DeferredUpdates(self, self._changed, session, *parts, self._on_settle)
         session.answer_state_requests_with(self.answer_state_requests)
 
     @property
@@ -106,20 +108,21 @@ class RunController:
         """Starts a step. `shares` are the devices' fractions of the batch, if they are unequal."""
         self.measurements.enter()
         with remember_first_error(self):
-            self._on_begin()
-            self.state.record_step(site)
+            attempt = self.step.attempt
+            is_new = not (attempt.is_repeat or attempt.continues)
+            if is_new:
+                self._on_begin()
+                self.state.record_step(site)
             self._session.begin_run()
             self.measurements.record_function(site)
-            if not self.step.attempt.has_failed:
-                self._exchanges.reset()
+            if not attempt.continues:
+                self._exchanges.begin_attempt()
             step = self.handle(machine.Begin(site))
-            self.input.begin_step(step.number)
-            self.input.wait_for_others(step.number)
-            is_past_input = self.input.is_past(step.number)
-            if not is_past_input:
-                self.input.leave_ended(step.number)
+            is_past_input = is_new and self.input.enter_step(step.number)
             share = float(sum(shares or [1]))
             while step.phase is Phase.PREPARING:
+                if step.has_incomplete_previous:
+                    raise IncompleteRound
                 checked = machine.Checked(
                     self._check_round(site, is_past_input),
                     self.all_reduces.plans.is_layered(step.number),
@@ -130,6 +133,9 @@ class RunController:
                     share=share,
                 )
                 step = self.handle(checked)
+            if not attempt.continues:
+                self.repeats.begin(step, site)
+            self.repeats.passes.begin(site)
             self.measurements.begin(step, self.state.fit)
             return step.mode
 
@@ -142,6 +148,7 @@ class RunController:
             step = self.handle(machine.Finish(results.is_void, has_diverged))
             if step.phase is not Phase.ENDING:
                 return
+            self.repeats.end(step)
             if step.is_skipped:
                 self.handle(Signal.SKIPPED)
                 return
@@ -154,27 +161,6 @@ class RunController:
             self.handle(Signal.COMPLETED)
 
     # Called from outside of steps.
-
-    def take_step[Logs](self, attempts: Attempts[Logs]) -> Logs:
-        """Takes a step in as many attempts as necessary, and returns the last one's result.
-
-        The buckets that a failed attempt has sent remain this worker's contribution.
-        """
-        number = self.run
-        self.handle(machine.Retryable(True))
-        try:
-            while True:
-                try:
-                    return attempts.run()
-                except Exception as error:
-                    if not attempts.can_avoid(error):
-                        raise
-                    can_retry = self._prepare_retry(number)
-                    attempts.after_failure(can_retry)
-                    if not can_retry:
-                        raise
-        finally:
-            self.handle(machine.Retryable(False))
 
     def up_to_date(self) -> contextlib.AbstractContextManager[VariableStore]:
         """Returns a context in which all completed steps are applied and reported.
@@ -205,9 +191,9 @@ class RunController:
         self.handle(machine.Jump(max(self.run, step)))
 
     def answer_state_requests(self) -> None:
-        """Sends this worker's state to peers that have fallen behind. Not during a step."""
+        """Sends this worker's state to peers that are behind, unless a step is writing it."""
         if self._session.state_requests and not self.step.sums.is_lost:
-            self.state.serve()
+            self.state.serve(self._exchanges.blocked_step)
 
     def replays(self, step: int) -> bool:
         """Returns whether a later step is certain not to be computed."""
@@ -221,12 +207,6 @@ class RunController:
     def _on_settle(self) -> None:
         """Hook that is called whenever code outside of the graph needs current variables."""
 
-    def _prepare_retry(self, number: int) -> bool:
-        if self.error is not None or self.run != number:
-            return False
-        self._exchanges.retry()
-        return self.step.phase is Phase.IDLE or self.handle(Signal.FAILED).attempt.has_failed
-
     def _execute(self, action: Action, step: Step) -> None:
         """Executes an action. `step` is the value before the event that has caused it."""
         match action:
@@ -238,14 +218,16 @@ class RunController:
                 self._report(step)
             case Action.REPORT_PREVIOUS if step.previous is not None:
                 self._report(step.previous)
-            case Action.CHECK_READERS if step.site is not None:
-                self.deferred.check_readers(step.site)
+            case Action.CHECK_READERS:
+                self.deferred.check_readers(step, self.state.was_frozen)
             case Action.SETTLE:
                 self.deferred.settle()
             case Action.APPLY:
                 self.deferred.apply()
             case Action.SEND_LATE:
                 self._session.send_late(step.number)
+            case Action.CLEAR_ERROR:
+                self.error = None
             case Action.CATCH_UP:
                 self.state.catch_up()
             case Action.RECOVER:
@@ -282,6 +264,8 @@ class RunController:
         if self.step.is_skipped:
             return Round.RESTORED
         all_reduces = session.exchanges_of(number)
+        if all_reduces is None and self.repeats.must_abstain(site):
+            return Round.ABSTAINING
         if all_reduces is None:
             local = site.local_steps
             rests = local is not None and site.outputs is not None and local.rests()

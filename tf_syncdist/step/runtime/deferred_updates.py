@@ -8,13 +8,16 @@ from typing import Any
 import numpy as np
 
 from tf_syncdist.errors import WaitTimeoutError
+from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.step.runtime.input_passes import InputPasses
-from tf_syncdist.step.runtime.interfaces import StepRecord
-from tf_syncdist.step.runtime.step_driver import StepDriver, remember_first_error
+from tf_syncdist.step.runtime.repeats import Repeats
+from tf_syncdist.step.runtime.step_driver import IncompleteRound, StepDriver, remember_first_error
 from tf_syncdist.step.runtime.step_exchanges import StepExchanges, as_arrays
 from tf_syncdist.step.runtime.step_machine import Deferred, Signal, Step
 from tf_syncdist.step.runtime.step_measurements import StepMeasurements
 from tf_syncdist.transport.session.session import Session
+
+_AWAITS_RESTARTS = "a restarted worker would have to compute its own part of a waiting step"
 
 
 class DeferredUpdates:
@@ -32,9 +35,10 @@ class DeferredUpdates:
         passes: InputPasses,
         exchanges: StepExchanges,
         measurements: StepMeasurements,
+        repeats: Repeats,
         on_settle: Callable[[], None],
     ) -> None:
-        self.why_not = ""
+        self.why_not, self._repeats = "", repeats
         self._driver, self._changed, self._session, self._input = driver, changed, session, passes
         self._exchanges, self._measurements, self._on_settle = exchanges, measurements, on_settle
         # The reason for each variable, by `id`, that is read where no hook can update it first.
@@ -48,12 +52,7 @@ class DeferredUpdates:
 
     def part(self, number: int) -> list[np.ndarray]:
         with remember_first_error(self._driver):
-            previous, update = self._pending()
-            bucket = update.plan.buckets[number]
-            started = self._measurements.before_part()
-            sums = self._exchanges.receive_part(previous, bucket)
-            self._measurements.after_part(self._driver.step, previous.number, bucket, started)
-            return sums
+            return self._receive(number, len(self._pending()[1].plan.buckets) - 1 - number)
 
     def finish(self) -> None:
         with remember_first_error(self._driver):
@@ -68,10 +67,12 @@ class DeferredUpdates:
         Code that goes on to use the result enters `RunController.up_to_date` instead.
         """
         self._on_settle()
-        if self._driver.step.previous is not None and self._driver.error is None:
+        while self._driver.step.previous is not None and self._driver.error is None:
             # Other readers, and the next step, must wait until the update is complete.
             with remember_first_error(self._driver), self._changed:
                 self._driver.handle(Signal.SETTLE)
+            if not self._repeats.complete_previous():
+                return
 
     def refuse(self, why: str) -> None:
         """Records why a step was traced with an immediate update."""
@@ -108,23 +109,41 @@ class DeferredUpdates:
 
     # The state machine's actions.
 
-    def check_readers(self, site: StepRecord) -> None:
+    def check_readers(self, step: Step, follows_comparison: bool) -> None:
+        assert step.site is not None
         # A reader registers and then looks for a deferred update. Checking only after the update
         # is visible ensures that one of the two threads applies it.
-        reasons, updated = self._outside_reads.copy(), site.deferral.variables
+        reasons, updated = self._outside_reads.copy(), step.site.deferral.variables
         self.why_not = next((why for key, why in reasons.items() if key in updated), "")
-        if self.why_not or self._input.is_ending:
+        # A round that waits for a peer can give it the state only until the step has returned.
+        waits = step.attempt.on_absence == pb.WAIT
+        if waits and self._repeats.awaits_restarts:
+            self.why_not = self.why_not or _AWAITS_RESTARTS
+        if self.why_not or self._input.is_ending or (waits and follows_comparison):
             self.settle()
 
     def apply(self) -> None:
-        started = self._measurements.clock()
-        for number in reversed(range(len(self._pending()[1].plan.buckets))):
-            self.part(number)
-        previous, update = self._pending()
+        started, update = self._measurements.clock(), self._pending()[1]
+        numbers = reversed(range(len(update.plan.buckets)))
+        try:
+            parts = [(number, self._receive(number, update.applied)) for number in numbers]
+        except IncompleteRound:
+            return
+        previous = self._pending()[0]
         if previous.site is not None and not previous.sums.is_lost:
-            previous.site.deferral.apply_pending(as_arrays(update.buffers), update.settings)
+            if update.applied:
+                previous.site.deferral.apply_buckets(dict(parts[update.applied :]), update.settings)
+            else:
+                previous.site.deferral.apply_pending(as_arrays(update.buffers), update.settings)
             self._input.times.add_update(self._measurements.clock() - started)
         self.finish()
+
+    def _receive(self, number: int, applied: int) -> list[np.ndarray]:
+        previous, update = self._pending()
+        started, bucket = self._measurements.before_part(), update.plan.buckets[number]
+        sums = self._exchanges.receive_part(previous, number, applied)
+        self._measurements.after_part(self._driver.step, previous.number, bucket, started)
+        return sums
 
     def _pending(self) -> tuple[Step, Deferred]:
         previous = self._driver.step.previous

@@ -135,11 +135,17 @@ class InputPasses:
         """Records that the iterator of a pass has ended."""
         self._is_closed |= input_pass == self._pass
 
-    def begin_step(self, now: int) -> None:
-        """Leaves an interrupted pass, because the loop trains on its other input."""
+    def enter_step(self, now: int) -> bool:
+        """Records the start of a step; returns whether the input has ended before it."""
         if self.interruption is not None:
+            # The loop leaves the interrupted pass, because it trains on its other input.
             self._successor = self.interruption
             self.begin_input(now)
+        self.wait_for_others(now)
+        if self.is_past(now):
+            return True
+        self.leave_ended(now)
+        return False
 
     def has_taken_over(self, interruption: object) -> bool:
         """Returns whether a step has followed an `interruption`, and so has left the old pass."""

@@ -3,12 +3,52 @@
 `step/` implements both with TensorFlow, and the simulator implements them without it.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
 import numpy as np
 
+from tf_syncdist.balancing.proportions import Shares
 from tf_syncdist.propagation.variable_matching import Spec
+
+
+class Snapshot(Protocol):
+    """The values of some variables at the start of a step."""
+
+    def restore(self) -> None: ...
+
+    def restore_metrics(self) -> None: ...
+
+    def restore_all_but_sums(self) -> None:
+        """Keeps what the passes of a step add up, such as metrics and accumulated gradients."""
+
+
+class Accumulation(Protocol):
+    """An optimizer that accumulates the gradients of `period` steps."""
+
+    @property
+    def period(self) -> int: ...
+
+    def position(self) -> int:
+        """Returns how many steps of the next update it has counted."""
+
+    def move_to(self, position: int) -> None: ...
+
+    def clear(self) -> None:
+        """Drops the accumulated gradients."""
+
+
+class Undoable(Protocol):
+    """The variables that a step writes."""
+
+    @property
+    def accumulations(self) -> Sequence[Accumulation]: ...
+
+    def snapshot(self) -> Snapshot:
+        """Covers all that the step may write before its last all-reduce, except accumulators."""
+
+    def snapshot_of_all(self) -> Snapshot:
+        """Covers all of them, and takes no memory on a GPU."""
 
 
 class StepRecord(Protocol):
@@ -23,6 +63,14 @@ class StepRecord(Protocol):
     scales_loss: bool
     deferral: Any
     local_steps: Any
+    is_undivided: bool
+
+    @property
+    def variables_to_undo(self) -> Undoable: ...
+
+    @property
+    def allows_passes(self) -> bool:
+        """Whether its all-reduces are sums over examples that only the optimizer uses."""
 
     @property
     def may_give_zeros(self) -> bool:
@@ -32,17 +80,18 @@ class StepRecord(Protocol):
         """Returns the name of the variable that a tensor of an exchange belongs to, if known."""
 
 
-class Attempts[Logs](Protocol):
-    """The caller's side of `RunController.take_step`."""
+class Batch(Protocol):
+    """A global batch of which this worker can compute any part; see `repeats.py`."""
 
-    def run(self) -> Logs:
-        """Calls the step's graph, with the input that suits this attempt."""
+    @property
+    def usual_shares(self) -> Shares:
+        """The shares that the user has chosen the batch size for."""
 
-    def can_avoid(self, error: Exception) -> bool:
-        """Records why an attempt has failed; returns whether another one could succeed."""
+    def compute(self, shares: Shares) -> Any:
+        """Calls the step's graph with this worker's part, and returns its result."""
 
-    def after_failure(self, can_retry: bool) -> None:
-        """Undoes the failed attempt, or explains why the step fails."""
+    def in_own_context(self, work: Callable[[], Any]) -> None:
+        """Calls `work` as if from the batch's `fit`, whatever the caller is in the middle of."""
 
 
 class ScriptStore(Protocol):
@@ -97,6 +146,9 @@ class VariableStore(Protocol):
 
     def read(self) -> list[np.ndarray]:
         """Returns the values of the synchronized variables."""
+
+    def read_before(self, snapshot: Any) -> list[np.ndarray]:
+        """Like `read`, for the start of a step that is waiting in an all-reduce."""
 
     def fingerprints(self, leave_out: set[int]) -> list[tuple[tuple[str, int], int]]:
         """Returns the key and hash of each synchronized variable whose `id` is not left out."""

@@ -20,6 +20,7 @@ from tf_syncdist.step.runtime.step_machine import (
     Restored,
     ScriptChecked,
     Signal,
+    Step,
 )
 from tf_syncdist.transport.collectives import value_trees
 from tf_syncdist.transport.session.session import Session
@@ -44,6 +45,8 @@ class StateSync:
 
     Attributes:
         fit: The `fit` in progress, or 0. The life cycle sets it with `inside`.
+        was_frozen: Whether the latest step follows a comparison of the weights, after which a peer
+            that has diverged requests a state.
         training_callbacks: The callbacks that have taken steps on this worker or on the source of
             its state; see `keras_hooks/training_callbacks.py`.
     """
@@ -52,6 +55,7 @@ class StateSync:
         self, session: Session, store: VariableStore, steps: StepDriver, warn: Callable[[str], None]
     ) -> None:
         self.fit = 0
+        self.was_frozen = False
         self.training_callbacks: frozenset[str] = frozenset()
         self._session, self._store, self._steps, self._warn = session, store, steps, warn
         self._worker = session.config.worker
@@ -159,7 +163,7 @@ class StateSync:
     # Before a step.
 
     def record_step(self, traced_step: StepRecord) -> None:
-        self._frozen = None
+        self.was_frozen, self._frozen = self._frozen is not None, None
         # The body of a custom loop counts as a hook, and takes its steps within it.
         self.before_meeting()
         if self._store.record_step(traced_step) and self._steps.step.is_skipped:
@@ -225,7 +229,8 @@ class StateSync:
             f"worker {self._worker} restored its training state from a peer and resumes at step "
             f"{self._lag.resume_at}"
         )
-        if not (is_late or session.config.elastic or session.wait_started().in_progress):
+        skips_share = not (session.config.elastic or session.config.waits_for_absent)
+        if skips_share and not (is_late or session.wait_started().in_progress):
             # It is connected while it catches up, so the job may not report it as absent.
             self._warn(
                 f"worker {self._worker} missed the broadcast of the initial variables because it "
@@ -336,8 +341,12 @@ class StateSync:
         with self._steps.up_to_date() as store:
             self._frozen = self._read(store, omits_script)
 
-    def serve(self) -> None:
-        """Sends this worker's state to the workers that have requested it. Not during a step."""
+    def serve(self, blocked: Step | None = None) -> None:
+        """Sends this worker's state to the workers that have requested it.
+
+        Args:
+            blocked: A step whose round waits for absent workers. They get the state before it.
+        """
         if self._lag.lacks_state or not self._store.specs():
             return
         position, frozen = self._position, self._frozen
@@ -347,22 +356,36 @@ class StateSync:
         if not (position is None or position.is_exact or frozen or self._lag.awaited):
             # No wait in the middle of a hook depends on the receiver, so a later one serves it.
             return
+        if blocked is not None:
+            self._serve_before(blocked)
+            return
         with self._steps.up_to_date() as store:
+            if self._steps.step.has_incomplete_previous:
+                return
             # Applying a deferred update may have led to a state transfer.
             state = frozen if frozen is not None and frozen is self._frozen else self._read(store)
         if state.omits_script and self._script is not None:
             state = state._replace(script=self._script.read_for_peer())
         # On the input's thread, the callbacks may have run while it was reading.
         if self._position is position:
-            self._send(state)
+            self._send(state, self._run)
 
-    def _send(self, state: _State) -> None:
+    def _serve_before(self, blocked: Step) -> None:
+        if blocked.number != self._run:
+            # Its update is deferred, so the next step or the callbacks may have changed the state.
+            has_hooks = self._position is not None and self._position.step != blocked.number
+            if has_hooks or self._steps.step.is_running:
+                return
+        values = self._store.read_before(blocked.attempt.snapshot)
+        self._send(self._read(self._store)._replace(values=values), blocked.number)
+
+    def _send(self, state: _State, step: int) -> None:
         session = self._session
         attachment, callbacks = b"", sorted(self.training_callbacks)
         if state.position is not None or callbacks:
             attachment = b"".join(value_trees.to_buffers((state.position, state.script, callbacks)))
         for request in () if self._lag.lacks_state else session.states.take_state_requests():
-            step, sections = max(self._run, self._lag.resume_at), state.last_sections
+            step, sections = max(step, self._lag.resume_at), state.last_sections
             session.states.give_variables(
                 request, step, state.values, state.specs, self.rounds, sections, attachment
             )

@@ -3,8 +3,23 @@
 import contextlib
 from typing import Any, Protocol
 
+from tf_syncdist.errors import SyncDistError
 from tf_syncdist.step.runtime.interfaces import VariableStore
 from tf_syncdist.step.runtime.step_machine import Event, Step
+
+
+class IncompleteRound(SyncDistError, StopIteration):
+    """Ends a step's graph before its update; see `repeats.py`.
+
+    TensorFlow logs a traceback for any other exception than a `StopIteration`.
+    """
+
+    def __init__(self) -> None:
+        super().__init__(
+            "A round of `fit` has lacked a worker's examples, and a callback has taken a step of "
+            "its own before `fit` could repeat that round. Restart the job, and pass "
+            "`propagation=FifoPropagation()` to the strategy."
+        )
 
 
 class StepDriver(Protocol):

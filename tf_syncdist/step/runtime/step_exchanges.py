@@ -1,18 +1,31 @@
 """Sends a step's values and receives their sums, and passes the outcomes to the state machine."""
 
+import copy
+import dataclasses
 import sys
 import time
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, NoReturn
 
 import numpy as np
 
+from tf_syncdist.balancing.proportions import survivors_of
 from tf_syncdist.errors import NonFiniteGradientError
 from tf_syncdist.observability.timeline import Timeline
 from tf_syncdist.propagation.rows import RowCollector, Rows
 from tf_syncdist.propagation.slices import Bucket, ExchangePlan, TensorSpec
+from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.step.runtime.nan_origin import NanOrigin
-from tf_syncdist.step.runtime.step_machine import Deferred, Event, Received, Signal, Step
+from tf_syncdist.step.runtime.pass_sums import PassSums
+from tf_syncdist.step.runtime.step_driver import IncompleteRound
+from tf_syncdist.step.runtime.step_machine import (
+    Deferred,
+    Event,
+    Incomplete,
+    Received,
+    Signal,
+    Step,
+)
 from tf_syncdist.step.runtime.step_reports import StepReports
 from tf_syncdist.transport.session.results import Output
 from tf_syncdist.transport.session.session import Session
@@ -72,12 +85,27 @@ def first_nonfinite(tensors: Mapping[int, np.ndarray | Rows]) -> int | None:
     return None
 
 
+@dataclasses.dataclass
+class Refusal:
+    """An execution that sends zeros, marked as `TOO_LARGE`, to the round's open all-reduce.
+
+    Attributes:
+        to_skip: How many of its all-reduces a failed execution has already completed.
+        is_sent: Whether the round is certain to be repeated, or has closed without this worker.
+    """
+
+    to_skip: int = 0
+    is_sent: bool = False
+
+
 class StepExchanges:
     """Holds the buffers of the all-reduce in progress. `handle` is the state machine's driver.
 
     Attributes:
         nonfinite_rounds: The number of steps whose values were not finite.
         last_plans: The all-reduces of the last step that had any.
+        blocked_step: The step that is waiting for a result, if its round waits for absent workers.
+        refusal: If set, this execution of the graph only says that the worker's part is too large.
         wait_seconds: The total time that this worker has waited to send values, or for sums.
     """
 
@@ -94,7 +122,18 @@ class StepExchanges:
         self._reports, self._handle = reports, handle
         self._nan_origin = NanOrigin(session.config.worker)
         self._blocks: list[_Block] = []
+        self.blocked_step: Step | None = None
+        self.refusal: Refusal | None = None
+        self._pass_sums = PassSums()
+        # The tensors of a deferrable update that were complete in an earlier attempt. Some workers
+        # may have applied them already, so all must keep them.
+        self._kept: dict[int, Output] = {}
+        self._kept_step = -1
         self.reset()
+
+    def begin_attempt(self) -> None:
+        self.reset()
+        self._pass_sums.clear()
 
     def reset(self) -> None:
         """Prepares for the next all-reduce."""
@@ -122,10 +161,18 @@ class StepExchanges:
         arrays: Sequence[np.ndarray],
     ) -> None:
         """Takes the values of some buckets of `plan`, and sends the complete buckets of `used`."""
-        if not step.contributes or step.site is None:
+        refusal, on_absence = self.refusal, step.attempt.on_absence
+        if not step.contributes or step.site is None or (refusal and refusal.to_skip):
             return
         session, site, index = self._session, step.site, step.sums.all_reduces
-        tensors = _by_number(plan, buckets, arrays)
+        tensors, weight = _by_number(plan, buckets, arrays), self._weight
+        if refusal:
+            empty, on_absence = _by_number(plan, plan.buckets, zeros(plan)), pb.TOO_LARGE
+            tensors = {number: empty[number] for number in tensors}
+        elif step.only_collects or self._pass_sums:
+            tensors, weight = self._pass_sums.add(plan, tensors, weight, step.only_collects)
+        if step.only_collects:
+            return
         if self._nonfinite != "pass" and not step.sums.is_withholding:
             step = self._check_finite(step, tensors)
         if used is not plan:
@@ -138,6 +185,8 @@ class StepExchanges:
             ]
         buckets = [bucket for bucket in buckets if bucket not in self._sent_earlier]
         self._sent += buckets
+        if refusal and buckets:
+            refusal.is_sent = True
         if session.exchanges_of(step.number) is not None:
             self._handle(Signal.LATE)
             return
@@ -146,40 +195,98 @@ class StepExchanges:
             session.expect(step.number, index, *self._awaited)
         sent = {} if step.sums.is_withholding else tensors
         started = time.monotonic()
-        session.send(step.number, index, used, sent, buckets, self._weight)
+        session.send(step.number, index, used, sent, buckets, weight, on_absence)
         self._count_wait(started)
         if warning := self._nan_origin.on_sent(step.number, site, index, sent, len(plan.specs)):
             session.on_warning(warning)
 
-    def receive(self, step: Step, plan: ExchangePlan, in_place: bool = True) -> list[np.ndarray]:
+    def end_pass(self, plan: ExchangePlan) -> list[np.ndarray]:
+        """Ends an all-reduce whose values were only collected, and returns zeros for its sums."""
+        self._pass_sums.add_weight(plan, self._weight)
+        self._weight = None
+        return as_arrays(self._allocate(plan.specs), is_lost=True)
+
+    def receive(
+        self, step: Step, plan: ExchangePlan, in_place: bool = True, is_deferrable: bool = False
+    ) -> list[np.ndarray]:
         """Ends the all-reduce in progress, and returns its sums.
 
         Large sums may stay `in_place` in shared memory. All other dense ones follow each other in
-        one block.
+        one block. It `is_deferrable` if other workers may apply it bucket by bucket.
+
+        Raises:
+            IncompleteRound: If the step must be repeated.
         """
-        results = self._end(step, plan)
+        if self.refusal and self.refusal.to_skip:
+            self.refusal.to_skip -= 1
+            return as_arrays(self._allocate(plan.specs), is_lost=True)
+        results, index = self._end(step, plan), step.sums.all_reduces
         shared: dict[int, np.ndarray] | None = {} if in_place else None
-        slices = self._wait(step.number, step.sums.all_reduces, plan, results, in_place=shared)
+        slices = self._wait(step, index, plan, results, in_place=shared)
         for tensor, array in (shared or {}).items():
             results[tensor] = array
+        is_lost = self._handle(Received(slices)).sums.is_lost
+        keeps = is_deferrable and step.is_layered
+        if not is_lost and self._lacking(step, index, results, range(len(results)), keeps):
+            self._end_attempt(step, index, results, keeps)
         self._nan_origin.on_result(step.number, results, range(len(results)))
-        return as_arrays(results, self._handle(Received(slices)).sums.is_lost)
+        return as_arrays(results, is_lost)
 
-    def defer(self, step: Step, plan: ExchangePlan, settings: list[np.ndarray]) -> None:
+    def defer(self, step: Step, plan: ExchangePlan, settings: Sequence[np.ndarray]) -> None:
         """Ends the step's last all-reduce without waiting; `receive_part` returns its sums."""
-        self._handle(Deferred(plan, self._end(step, plan), settings))
+        # TensorFlow may reuse the memory of the settings.
+        self._handle(Deferred(plan, self._end(step, plan), list(map(np.array, settings))))
 
-    def receive_part(self, previous: Step, bucket: Bucket) -> list[np.ndarray]:
-        """Returns the sums in one bucket of a deferred update."""
+    def receive_part(self, previous: Step, number: int, applied: int) -> list[np.ndarray]:
+        """Returns the sums in one bucket of a deferred update. The last bucket comes first.
+
+        Raises:
+            IncompleteRound: If that step must be repeated, although `applied` buckets are applied.
+        """
         assert previous.sums.deferred is not None
-        (plan, results, _), is_lost = previous.sums.deferred, previous.sums.is_lost
+        (plan, results, *_), is_lost = previous.sums.deferred, previous.sums.is_lost
+        bucket, index = plan.buckets[number], previous.sums.all_reduces - 1
         if not is_lost:
-            index = previous.sums.all_reduces - 1
-            slices = self._wait(previous.number, index, plan, results, bucket.slices)
+            slices = self._wait(previous, index, plan, results, bucket.slices)
+            keeps = previous.is_layered
+            if slices and self._lacking(previous, index, results, bucket.tensors, keeps):
+                # The decision needs the contributors to all slices.
+                rest = [part for other in plan.buckets[:number] for part in other.slices]
+                if (slices := self._wait(previous, index, plan, results, rest)) is not None:
+                    self._end_attempt(previous, index, results, keeps, applied)
             self._handle(Received(slices, is_deferred=True))
             self._nan_origin.on_result(previous.number, results, bucket.tensors)
             is_lost = slices is None
         return as_arrays([results[t] for t in bucket.tensors], is_lost)
+
+    def _lacking(
+        self, step: Step, index: int, results: list[Output], tensors: Iterable[int], keeps: bool
+    ) -> set[int]:
+        """Replaces some tensors by their kept sums; returns the others that are incomplete."""
+        incomplete = self._session.exchanges.incomplete(step.number, index)
+        lacking = {span.tensor for part, _ in incomplete for span in part.spans}
+        if keeps and self._kept_step == step.number:
+            for tensor in self._kept.keys() & tensors:
+                results[tensor] = self._kept[tensor]
+            return lacking - self._kept.keys()
+        if step.number > self._kept_step:
+            self._kept = {}
+        return lacking
+
+    def _end_attempt(
+        self, step: Step, index: int, results: list[Output], keeps: bool, applied: int | None = None
+    ) -> NoReturn:
+        if keeps:
+            every = range(len(results))
+            lacking = self._lacking(step, index, results, every, keeps)
+            # A copy, because the aggregator may reuse its memory.
+            self._kept = {t: copy.deepcopy(results[t]) for t in every if t not in lacking}
+            self._kept_step = step.number
+        headers = [header for _, header in self._session.exchanges.incomplete(step.number, index)]
+        survivors = survivors_of([header.contributors for header in headers])
+        is_too_large = any(header.absence == pb.TOO_LARGE for header in headers)
+        self._handle(Incomplete(survivors, is_too_large, applied))
+        raise IncompleteRound
 
     def _check_finite(self, step: Step, tensors: Mapping[int, np.ndarray | Rows]) -> Step:
         index, tensor = step.sums.all_reduces, first_nonfinite(tensors)
@@ -206,9 +313,14 @@ class StepExchanges:
             return awaited[1]
         return self._allocate(plan.specs)
 
-    def _wait(self, *args: Any, **kwargs: Any) -> tuple[int, int] | None:
-        started = time.monotonic()
-        slices = self._session.receive(*args, **kwargs)
+    def _wait(self, step: Step, *args: Any, **kwargs: Any) -> tuple[int, int] | None:
+        session, started = self._session, time.monotonic()
+        kwargs["awaits_absent"] = step.attempt.on_absence == pb.WAIT
+        self.blocked_step = step if kwargs["awaits_absent"] else None
+        try:
+            slices = session.receive(step.number, *args, **kwargs)
+        finally:
+            self.blocked_step = None
         self._count_wait(started)
         return slices
 

@@ -11,9 +11,11 @@ each event to `advance` with its lock held, and then executes the actions.
 import enum
 from typing import Any, NamedTuple
 
+from tf_syncdist.balancing.proportions import Shares
 from tf_syncdist.propagation.slices import ExchangePlan
+from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.step.runtime.hook_position import HookPosition
-from tf_syncdist.step.runtime.interfaces import StepRecord
+from tf_syncdist.step.runtime.interfaces import Batch, Snapshot, StepRecord
 
 
 class Mode(enum.IntEnum):
@@ -39,6 +41,7 @@ class Round(enum.Enum):
 
     OPEN = enum.auto()
     RESTING = enum.auto()  # It is open, but this slow learner omits a local step.
+    ABSTAINING = enum.auto()  # It is open, but this worker lacks accumulated gradients.
     CLOSED = enum.auto()  # Its sums have arrived.
     GONE = enum.auto()  # It has closed, and the aggregator has discarded its sums.
     RESTORED = enum.auto()  # The state that this worker has restored contains it.
@@ -51,6 +54,7 @@ class Deferred(NamedTuple):
     plan: ExchangePlan
     buffers: list[Any]  # They receive the sums.
     settings: list[Any]  # The step's learning rate and iteration number.
+    applied: int = 0  # How many buckets had been applied when an earlier attempt proved incomplete.
 
 
 class Sums(NamedTuple):
@@ -66,15 +70,24 @@ class Sums(NamedTuple):
     is_withholding: bool = False  # Whether the worker sends empty contributions.
     has_withheld: bool = False
     deferred: Deferred | None = None
+    survivors: frozenset[int] = frozenset()  # If the last result is incomplete, its contributors.
+    is_too_large: bool = False  # Whether a contributor's part has not fitted into its memory.
 
 
 class Attempt(NamedTuple):
-    """What a step needs in order to be computed again after its graph has failed."""
+    """The current execution of a step's graph; see `repeats.py` and `passes.py`. Also an event."""
 
-    is_retryable: bool = False  # Whether the caller may do that. Otherwise no result is kept.
-    has_failed: bool = False  # Whether the next `Begin` continues this step.
-    kept: tuple[list[Any], ...] = ()  # The results so far, which the job cannot repeat.
-    to_repeat: tuple[list[Any], ...] = ()  # Those that this attempt has yet to reach.
+    batch: Batch | None = None  # Set if the workers can divide the batch in another way.
+    on_absence: pb.Absence = pb.SKIP
+    shares: Shares = ()
+    snapshot: Snapshot | None = None
+    first_all_reduce: int = 0
+    is_repeat: bool = False  # Whether an earlier attempt has had an incomplete result.
+    interrupted: Deferred | None = None  # That result's update, if it was deferred.
+    has_usual_shares: bool = False  # Whether a part was too large, so that it needs all workers.
+    is_earlier: bool = False  # Whether it computes an earlier batch of the same update.
+    is_partial: bool = False  # Whether it computes only some of the worker's examples.
+    continues: bool = False  # Whether the next `Begin` continues this attempt.
 
 
 class AwaitedState(NamedTuple):
@@ -133,13 +146,21 @@ class Step(NamedTuple):
         """Whether other workers may copy what this worker's callbacks have assigned."""
         return not (self.is_ahead or self.lag.lacks_script_state)
 
-    def keeps_result(self, tensors: int) -> bool:
-        """Returns whether another attempt could reuse the all-reduce that has just ended."""
-        if not self.attempt.is_retryable or self.site is None or len(self.site.updates) != 1:
-            return False
-        # After the gradients' all-reduce, the optimizer may have begun its update.
-        ((_, variables),) = self.site.updates
-        return tensors < len(variables) and self.sums.all_reduces < len(self.site.exchanges)
+    @property
+    def has_not_updated(self) -> bool:
+        """Whether the running graph has yet to receive its last result, and applies no other."""
+        received = self.sums.all_reduces - self.attempt.first_all_reduce
+        is_early = self.site is not None and received < len(self.site.exchanges)
+        return is_early and self.is_running and self.previous is None
+
+    @property
+    def has_incomplete_previous(self) -> bool:
+        return self.previous is not None and bool(self.previous.sums.survivors)
+
+    @property
+    def only_collects(self) -> bool:
+        """Whether a later pass sends this execution's values."""
+        return self.attempt.is_partial and self.computes and self.contributes
 
     def defers(self, variable: int) -> bool:
         """Returns whether the previous step has yet to update a variable, given by its `id`."""
@@ -188,6 +209,14 @@ class Received(NamedTuple):
     is_deferred: bool = False
 
 
+class Incomplete(NamedTuple):
+    """The result that has just been received lacks a worker's share."""
+
+    survivors: frozenset[int]
+    is_too_large: bool = False
+    applied: int | None = None  # If it is the previous step's, how many buckets have been applied.
+
+
 class Finish(NamedTuple):
     is_stale: bool = False  # Whether the quorum has recomputed results that this worker applied.
     has_diverged: bool = False  # Whether the majority has applied other results.
@@ -201,21 +230,9 @@ class Jump(NamedTuple):
 
 
 class Computed(NamedTuple):
-    """An elastic step has computed this fraction of the batch so far."""
+    """A step in several passes has computed this fraction of the batch so far."""
 
     share: float
-
-
-class Retryable(NamedTuple):
-    """The caller begins or ends a series of attempts."""
-
-    is_retryable: bool
-
-
-class Kept(NamedTuple):
-    """Another attempt can reuse this result; see `Step.keeps_result`."""
-
-    sums: list[Any]
 
 
 class Restored(NamedTuple):
@@ -247,8 +264,8 @@ class ScriptChecked(NamedTuple):
 class Signal(enum.Enum):
     """The events without data."""
 
-    FAILED = enum.auto()  # The graph has failed, and the caller wants another attempt.
-    REPEATED = enum.auto()  # That attempt has taken the next of the kept results.
+    DISCARD = enum.auto()  # The graph has ended at an incomplete result, and will begin again.
+    REWIND = enum.auto()  # The previous step becomes the current one, to repeat its batch.
     OMIT = enum.auto()  # With `partial=True`, no time is left for this microbatch.
     LATE = enum.auto()  # The round has closed before the worker could send its values.
     NONFINITE = enum.auto()  # Those values contain NaN or Inf.
@@ -264,8 +281,8 @@ class Signal(enum.Enum):
     RELEASE = enum.auto()  # A `fit` has ended, and its function must not keep the model alive.
 
 
-_StepEvent = Begin | Checked | Received | Deferred | Computed | Finish | Jump
-Event = _StepEvent | Retryable | Kept | Restored | Awaits | FitChanged | ScriptChecked | Signal
+_StepEvent = Begin | Checked | Received | Incomplete | Deferred | Computed | Finish | Jump
+Event = _StepEvent | Attempt | Restored | Awaits | FitChanged | ScriptChecked | Signal
 
 
 class Action(enum.Enum):
@@ -273,6 +290,7 @@ class Action(enum.Enum):
     START_TIMER = enum.auto()  # Start to measure the compute time for the cutoff policy.
     EXPLAIN = enum.auto()  # Log why the function is computed although its round has closed.
     SEND_LATE = enum.auto()
+    CLEAR_ERROR = enum.auto()  # Forget the exception that has ended the graph.
     CATCH_UP = enum.auto()  # Restore the state of a peer that is ahead.
     RECOVER = enum.auto()  # Repeat that until the restored state contains this step.
     FOLLOW_MAJORITY = enum.auto()
@@ -302,8 +320,20 @@ def advance(step: Step, event: Event) -> Transition:
         case Received() if (previous := step.previous) is not None:
             previous = _with_result(previous, event.slices, previous.sums.all_reduces)
             return step._replace(previous=previous), ()
+        case Incomplete():
+            return _with_incomplete_result(step, event), ()
         case Deferred():
+            if (earlier := step.attempt.interrupted) is not None:
+                # A callback may have changed the learning rate since.
+                event = event._replace(settings=earlier.settings, applied=earlier.applied)
             return _with_sums(step, all_reduces=step.sums.all_reduces + 1, deferred=event), ()
+        case Attempt():
+            return step._replace(attempt=event), ()
+        case Signal.DISCARD:
+            return _discard(step), (Action.CLEAR_ERROR,)
+        case Signal.REWIND if (previous := step.previous) is not None:
+            attempt = previous.attempt._replace(interrupted=previous.sums.deferred)
+            return previous._replace(phase=Phase.IDLE, attempt=attempt, lag=step.lag), ()
         case Finish():
             return _finish(step, event)
         case Jump() if event.forgets_last:
@@ -313,7 +343,7 @@ def advance(step: Step, event: Event) -> Transition:
         case Signal.COMPLETED:
             return _complete(step)
         case Signal.SKIPPED:
-            return step._replace(number=step.number + 1, phase=Phase.IDLE), ()
+            return _following(step), ()
         case Signal.OMIT:
             # The worker still contributes the gradients that it has accumulated.
             return step._replace(mode=Mode.REPLAY), ()
@@ -325,7 +355,7 @@ def advance(step: Step, event: Event) -> Transition:
             return _with_sums(step, is_withholding=True, has_withheld=True), ()
         case Signal.SETTLE if step.previous is not None and step.phase is not Phase.RUNNING:
             # The update itself reads variables, which sends this signal again.
-            if step.previous.phase is Phase.DEFERRED:
+            if step.previous.phase is Phase.DEFERRED and not step.has_incomplete_previous:
                 applying = step.previous._replace(phase=Phase.APPLYING)
                 return step._replace(previous=applying), (Action.APPLY,)
         case Signal.APPLIED if step.previous is not None:
@@ -336,27 +366,29 @@ def advance(step: Step, event: Event) -> Transition:
             lag = _lag_after(step, event)
             return step._replace(previous=None, lag=lag), ()
         case Signal.ABORT:
-            attempt = Attempt(step.attempt.is_retryable)
-            return step._replace(phase=Phase.IDLE, previous=None, attempt=attempt), ()
+            return step._replace(phase=Phase.IDLE, previous=None, attempt=Attempt()), ()
         case Signal.RELEASE:
-            return step._replace(site=None), ()
-    return step._replace(attempt=_attempt_after(step, event), lag=_lag_after(step, event)), ()
+            return step._replace(site=None, attempt=Attempt()), ()
+    return step._replace(lag=_lag_after(step, event)), ()
 
 
-def _attempt_after(step: Step, event: Event) -> Attempt:
-    attempt = step.attempt
-    match event:
-        case Retryable():
-            return attempt._replace(is_retryable=event.is_retryable)
-        case Kept():
-            return attempt._replace(kept=(*attempt.kept, event.sums))
-        case Signal.FAILED if step.is_running and step.computes and step.previous is None:
-            # A result that was not kept may have reached an optimizer.
-            can_retry = len(attempt.kept) == step.sums.all_reduces
-            return attempt._replace(has_failed=can_retry, to_repeat=attempt.kept * can_retry)
-        case Signal.REPEATED:
-            return attempt._replace(to_repeat=attempt.to_repeat[1:])
-    return attempt
+def _with_incomplete_result(step: Step, event: Incomplete) -> Step:
+    cause = {"survivors": event.survivors, "is_too_large": event.is_too_large}
+    if event.applied is None:
+        return _with_sums(step, **cause)
+    assert step.previous is not None and step.previous.sums.deferred is not None
+    deferred = step.previous.sums.deferred._replace(applied=event.applied)
+    previous = _with_sums(step.previous, deferred=deferred, **cause)
+    return step._replace(previous=previous._replace(phase=Phase.DEFERRED))
+
+
+def _discard(step: Step) -> Step:
+    if step.has_incomplete_previous:
+        # This step has sent nothing yet.
+        return step._replace(phase=Phase.IDLE, attempt=Attempt(step.attempt.batch))
+    is_usual = step.attempt.has_usual_shares or step.sums.is_too_large
+    attempt = step.attempt._replace(is_repeat=True, continues=False, has_usual_shares=is_usual)
+    return step._replace(phase=Phase.IDLE, attempt=attempt)
 
 
 def _lag_after(step: Step, event: Event) -> Lag:
@@ -381,13 +413,15 @@ def _lag_after(step: Step, event: Event) -> Lag:
 
 
 def _begin(step: Step, site: StepRecord) -> Transition:
-    if step.attempt.has_failed:
-        attempt = step.attempt._replace(has_failed=False)
+    if step.attempt.continues:
+        attempt = step.attempt._replace(continues=False)
         return step._replace(site=site, mode=Mode.COMPUTE, attempt=attempt), ()
-    previous, attempt = step.previous, Attempt(step.attempt.is_retryable)
-    begun = Step(
-        step.number, Phase.PREPARING, site=site, previous=previous, attempt=attempt, lag=step.lag
-    )
+    previous, count = step.previous, step.sums.all_reduces if step.attempt.is_repeat else 0
+    attempt = step.attempt._replace(first_all_reduce=count)
+    begun = Step(step.number, Phase.PREPARING, site=site, previous=previous, lag=step.lag)
+    begun = begun._replace(sums=Sums(count), attempt=attempt)
+    if attempt.is_repeat:
+        return begun, ()
     # A graph contains only the deferred update of its own function.
     if previous is not None and previous.site is not site:
         return begun, (Action.SERVE_STATE, Action.SETTLE)
@@ -404,6 +438,9 @@ def _choose_mode(step: Step, found: Checked) -> Transition:
     actions: tuple[Action, ...] = ()
     if found.round in (Round.PAST_END, Round.RESTORED):
         mode = Mode.SKIP
+    elif found.round is Round.ABSTAINING:
+        mode = Mode.REPLAY if found.has_outputs and found.can_replay else Mode.COMPUTE
+        actions = (Action.SEND_LATE,)
     elif found.round is not Round.OPEN and found.has_outputs:
         mode = Mode.REPLAY
         if not found.can_replay:
@@ -446,7 +483,9 @@ def _with_result(step: Step, slices: tuple[int, int] | None, count: int) -> Step
 
 
 def _finish(step: Step, event: Finish) -> Transition:
-    if step.is_past_end:
+    if step.only_collects:
+        return step._replace(attempt=step.attempt._replace(continues=True)), ()
+    if step.is_past_end or step.attempt.is_earlier:
         return step._replace(phase=Phase.IDLE), ()
     ending = step._replace(phase=Phase.ENDING)
     if step.sums.is_lost or event.is_stale:
@@ -454,11 +493,18 @@ def _finish(step: Step, event: Finish) -> Transition:
     return ending, (Action.FOLLOW_MAJORITY,) if event.has_diverged else ()
 
 
+def _following(step: Step) -> Step:
+    return step._replace(number=step.number + 1, phase=Phase.IDLE, attempt=Attempt())
+
+
 def _complete(step: Step) -> Transition:
     if step.sums.deferred is None:
-        return step._replace(number=step.number + 1, phase=Phase.IDLE), (Action.REPORT,)
+        return _following(step), (Action.REPORT,)
     deferred = step._replace(phase=Phase.DEFERRED, previous=None)
-    following = step._replace(number=step.number + 1, phase=Phase.IDLE, previous=deferred)
+    following = _following(step)._replace(previous=deferred)
+    if step.attempt.interrupted is not None:
+        # The thread that has found the first attempt incomplete applies the update.
+        return following, ()
     if step.is_layered:
         return following, (Action.CHECK_READERS,)
     return following, (Action.CHECK_READERS, Action.SETTLE)

@@ -86,7 +86,7 @@ class StepReports:
         """Keeps the input's description for the step that ends, whose report may be deferred."""
         self._work_seconds = compute_seconds + input_seconds
         self._input.CopyFrom(self._next_input)
-        self._input.seconds, self._next_input.cut_fraction = max(compute_seconds, 0.0), 0.0
+        self._input.seconds = max(compute_seconds, 0.0)
 
     @property
     def typical_seconds(self) -> float:
@@ -101,6 +101,7 @@ class StepReports:
         report.nonfinite = int(step.sums.is_nonfinite)
         if self._counts_examples:
             report.input.CopyFrom(self._input)
+            report.input.is_complete = step.attempt.on_absence != pb.SKIP
             report.input.is_skipped = step.mode is Mode.REPLAY and step.share > 0
         if self._load is not None:
             report.load.CopyFrom(self._load)

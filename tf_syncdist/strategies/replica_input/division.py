@@ -1,5 +1,6 @@
 """Gives a worker its part of each input, by the shares and the straggler policy of the job."""
 
+import dataclasses
 import functools
 from collections.abc import Callable
 
@@ -22,7 +23,6 @@ from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.strategies.replica_input.auto_shares import AutoShares, RefillCost
 from tf_syncdist.strategies.replica_input.fit_division import FitDivision
 from tf_syncdist.strategies.replica_input.memory_guard import MemoryGuard
-from tf_syncdist.strategies.replica_input.missing_shares import MissingShares
 from tf_syncdist.strategies.replica_input.scheduled_shares import ScheduledShares
 from tf_syncdist.strategies.replica_input.share_option import ShareOption
 from tf_syncdist.tf_internals import variables
@@ -64,7 +64,7 @@ class InputDivision:
         self, dataset: tf.data.Dataset, order: InputOrder, call: KerasCall | None
     ) -> ReplicaInput:
         """Divides a dataset for the start of a `fit`, or for a custom loop."""
-        return self._divide(dataset, order, call, self._first_parts(call), shift=0)
+        return self._divide(dataset, order, call, self._first_parts(call))
 
     def undivided(
         self, dataset: tf.data.Dataset, order: InputOrder, call: KerasCall
@@ -85,28 +85,21 @@ class InputDivision:
         order: InputOrder,
         call: KerasCall | None,
         parts: InputParts,
-        shift: int,
     ) -> ReplicaInput:
-        """With a `shift`, this worker takes the place of a later worker."""
-        worker, count, shares = self._worker, self._worker.role.num_workers, parts.shares
+        worker, layout = self._worker, self._layout
+        if call is not None and variables.recurrent_states(call.model):
+            # Only this worker has the state of its rows.
+            layout = dataclasses.replace(layout, repeats_rounds=False)
         assignment = Assignment(
-            self._layout.pieces,
-            (worker.role.task_index + shift) % count,
-            count,
-            # Each worker keeps the size of its part.
-            shares=shares[-shift:] + shares[:-shift],
+            layout.pieces,
+            worker.role.task_index,
+            worker.role.num_workers,
+            shares=parts.shares,
             rotation=self._rotation(dataset, call),
             section=parts.section,
         )
         fit = None if call is None else call.fit_input()
-        divided = ReplicaInput(
-            dataset,
-            order,
-            fit,
-            worker.inputs,
-            self._layout,
-            assignment,
-        )
+        divided = ReplicaInput(dataset, order, fit, worker.inputs, layout, assignment)
         if divided.plan.division is Division.OWN_SOURCE:
             if call is not None:
                 call.has_own_batches = True
@@ -126,12 +119,12 @@ class InputDivision:
         call: KerasCall,
         divided: ReplicaInput,
         min_rows: int,
-        memory: MemoryGuard | None,
+        memory: MemoryGuard,
     ) -> FitDivision | ScheduledShares | None:
         """Returns what changes the division during the `fit`, if the job can do that.
 
         Automatic shares leave each worker `min_rows` examples of a batch, or in a small batch half
-        as many. Only they have a `memory` guard.
+        as many.
         """
         worker, plan = self._worker, divided.plan
         if self._layout.is_elastic:
@@ -139,23 +132,12 @@ class InputDivision:
         has_length = plan.batches >= 0 or call.arguments.get("steps_per_epoch")
         self._describe(reads_next_pass=bool(has_length))
         min_fraction = functools.partial(self._min_fraction, min_rows)
-        if memory is not None and divided.scheduled is not None:
-            shares = ScheduledShares(worker, call, min_fraction, memory, plan.batches)
-            divided.scheduled.source = shares.follower
+        if divided.step_rows is not None:
+            shares = ScheduledShares(worker, call, self._shares, min_fraction, memory, plan.batches)
+            divided.step_rows.source = shares.follower
             return shares
-        is_movable = not (plan.has_own_batches or variables.recurrent_states(call.model))
-        varies = moves_examples(call.data, call) and bool(call.examples or not plan.has_own_batches)
-        if plan.division is Division.OWN_SOURCE:
-            varies = not has_fixed_parts(divided.source, call)
-        can_rotate = is_movable and not (call.arguments.get("steps_per_epoch") or call.is_legacy)
-        missing = MissingShares(
-            worker,
-            varies or (is_movable and self._drops_examples),
-            # With a cutoff, the workers do not agree on who is absent from an epoch.
-            can_rotate and self._layout.waits_for_all and not self._shares.is_auto,
-        )
         auto = None
-        if memory is not None:
+        if self._shares.is_auto:
             auto = self._auto_shares(call, divided, min_fraction(call.global_batch_size), memory)
         return FitDivision(
             worker,
@@ -163,9 +145,8 @@ class InputDivision:
             self._first_parts(call),
             functools.partial(self._distribute, dataset, order, call),
             ChangeLimits(call, plan, divided.source),
-            missing,
             auto,
-            has_fixed_parts=divided.source is not None and not varies,
+            has_fixed_parts=divided.source is not None and has_fixed_parts(divided.source, call),
         )
 
     def _min_fraction(self, min_rows: int, batch_size: int | None) -> float:
@@ -190,12 +171,11 @@ class InputDivision:
         order: InputOrder,
         call: KerasCall,
         parts: InputParts,
-        shift: int,
         start: InputStart,
     ) -> WorkerDataset:
         if call.fit_input().creates_own_batches:
             dataset = own_batches.with_shares(call, self._worker.inputs, dataset, parts.shares)
-        return self._divide(dataset, order, call, parts, shift).distribute(self._on_iter, start)
+        return self._divide(dataset, order, call, parts).distribute(self._on_iter, start)
 
     def _rotation(self, dataset: tf.data.Dataset, call: KerasCall | None) -> Rotation | None:
         """Returns the rotation of an input that needs and allows one."""

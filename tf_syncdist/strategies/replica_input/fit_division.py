@@ -10,7 +10,6 @@ from tf_syncdist.data.order.input_order import InputParts, Section
 from tf_syncdist.data.training_input import ChangeLimits
 from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.strategies.replica_input.auto_shares import AutoShares
-from tf_syncdist.strategies.replica_input.missing_shares import MissingShares
 from tf_syncdist.tf_internals import epoch_iterators
 from tf_syncdist.worker.worker import Worker
 
@@ -26,9 +25,8 @@ class FitDivision:
         worker: This worker, whose session holds the current shares.
         call: The `fit`.
         parts: The parts into which the input is divided.
-        divide: Returns the input for some parts, a shift and a start.
+        divide: Returns the input for some parts and a start.
         limits: Knows where the shares can change.
-        missing: Chooses the shift.
         auto: Chooses the shares, unless they are constant.
         has_fixed_parts: Whether to warn if the parts of a source that workers repeat are unequal.
     """
@@ -36,13 +34,12 @@ class FitDivision:
     worker: Worker
     call: KerasCall
     parts: InputParts
-    divide: Callable[[InputParts, int, InputStart], WorkerDataset]
+    divide: Callable[[InputParts, InputStart], WorkerDataset]
     limits: ChangeLimits
-    missing: MissingShares
     auto: AutoShares | None
     has_fixed_parts: bool
 
-    _epoch = _shift = 0
+    _epoch = 0
 
     @property
     def _dataset(self) -> WorkerDataset:
@@ -60,11 +57,11 @@ class FitDivision:
         elif stored not in (None, parts) and self.limits.at(start) != ChangeLimit():
             self.worker.say_once(input_warnings.OTHER_PARTS)
         if not is_first:
-            # A job that only moves its rows must keep its order, however long the seeking takes.
+            # A job that only changes its shares must keep its order, even if seeking is slow.
             start.is_recovery = call.has_own_batches
         if parts.head_steps:
             start = dataclasses.replace(start, steps=start.steps - parts.head_steps)
-        self._use(parts, self.missing.shift(epoch), start, is_in_epoch=False)
+        self._use(parts, start, is_in_epoch=False)
 
     def _choose(self, auto: AutoShares, start: InputStart, last: InputParts) -> InputParts:
         limit, count = self.limits.at(start), self.worker.role.num_workers
@@ -104,24 +101,24 @@ class FitDivision:
         shares = self.auto.after_trial(steps, self.parts.shares)
         start = InputStart(is_recovery=False)
         parts = InputParts(shares, self.parts.section.rest, steps)
-        self._use(parts, self._shift, start, is_in_epoch=True)
+        self._use(parts, start, is_in_epoch=True)
         rest = self._dataset.agreed
         assert rest is not None
         rest.sizes.begin_epoch(self._epoch, steps)
         rest.on_last_step = head.on_last_step
 
-    def _use(self, parts: InputParts, shift: int, start: InputStart, is_in_epoch: bool) -> None:
+    def _use(self, parts: InputParts, start: InputStart, is_in_epoch: bool) -> None:
         session = self.worker.session
         if parts.shares != session.worker_shares:
             self.worker.controller.reports.mark_untypical()
             session.use_shares(parts.shares)
         if self.call.order is not None:
             self.call.order.parts = parts
-        if (parts, shift) == (self.parts, self._shift):
+        if parts == self.parts:
             return
-        self.parts, self._shift = parts, shift
+        self.parts = parts
         self._dataset.release()
-        dataset = self.divide(parts, shift, start)
+        dataset = self.divide(parts, start)
         if parts.section.is_head:
             dataset.on_end = self._continue_after_head
         epoch_iterators.replace_dataset(self.call.epoch_iterator, dataset, is_in_epoch)
@@ -129,8 +126,6 @@ class FitDivision:
     def end_epoch(self) -> None:
         if self.auto is not None:
             self.auto.end_epoch()
-        following = InputStart(self._epoch + 1 - self.call.first_epoch)
-        self.missing.end_epoch(self._epoch, lambda: self.limits.at(following))
         if self.has_fixed_parts and self.call.epoch_iterator is not None:
             assert self._dataset.seeker is not None
             if (ratio := self._dataset.seeker.imbalance()) > _MAX_IMBALANCE:

@@ -1,163 +1,127 @@
-"""Keeps a part that automatic shares have enlarged from ending the job for lack of memory."""
+"""Keeps a part that other shares have enlarged from ending the job for lack of memory."""
 
+import contextlib
+import functools
 import math
 from collections.abc import Callable
 from typing import Any
 
-import numpy as np
 import tensorflow as tf
 
+from tf_syncdist.balancing.proportions import Shares, fractions
 from tf_syncdist.data.batches import rows
 from tf_syncdist.data.batches.rows import Part
+from tf_syncdist.errors import MissingExamplesError
+from tf_syncdist.step.runtime.passes import NO_REMEDY
 from tf_syncdist.tf_internals import variable_adapter
 from tf_syncdist.worker.membership import say
 from tf_syncdist.worker.worker import Worker
 
-# Each device's copy of each metric variable, and its value.
-_SavedMetrics = list[tuple[tf.Variable, np.ndarray]]
+# On a GPU, the autotuning of XLA and cuDNN reports a failed allocation as one of these.
+_MAYBE_MEMORY = (tf.errors.InternalError, tf.errors.UnknownError, tf.errors.NotFoundError)
 
 
 class MemoryGuard:
-    """Repeats a step that has run out of memory with the last size that has worked.
+    """Computes a part that does not fit in several passes, each of a size that has worked.
 
-    The remaining examples keep the weight of the whole part, as the others' do if a worker is
-    absent. So the worker needs no agreement for that. All sizes are those of one device.
+    The passes add up to the worker's whole contribution, so it needs no agreement for that. All
+    sizes are those of one device.
+
+    Args:
+        worker: This worker.
+        usual: The shares that the user has chosen the batch size for.
 
     Attributes:
         batch_size: The size of the largest global batch so far.
         max_fraction: The largest fraction of a batch that has worked, if a larger one has failed.
-        safe_size: The size that a part is then cut to.
     """
 
-    def __init__(self, worker: Worker) -> None:
-        self.max_fraction = 0.0
+    def __init__(self, worker: Worker, usual: Shares) -> None:
+        self.max_fraction, self.batch_size = 0.0, 0
         self._worker = worker
-        self.batch_size = 0
+        self._usual_fraction = self._fraction(usual)
         # The fraction of a full batch for each enlarged size that has worked.
         self._worked: dict[int, float] = {}
-        self._failed_size, self.safe_size = math.inf, 0
+        self._failed_size, self._safe_size = math.inf, 0
 
     def take_step(self, step: Callable[[Any], Any], part: Any) -> Any:
-        """Calls `step` with this worker's part of a batch, or with as much of it as fits."""
+        """Calls `step` with this worker's part of a batch, or with each piece of that part."""
         if not isinstance(part, Part):
             return step(part)
         extent = variable_adapter.select_replica(0, part.extent).shape[0]
         self.batch_size = max(self.batch_size, extent)
-        worker, shares = self._worker, self._worker.session.worker_shares
-        fraction = shares[worker.role.task_index] / sum(shares) if shares else 0.0
-        if fraction <= 1 / worker.role.num_workers:
+        controller = self._worker.controller
+        fraction = self._fraction(self._worker.session.worker_shares)
+        if fraction <= self._usual_fraction:
             return step(part)
-        measurements = worker.controller.measurements
-        computed, attempts = measurements.computed_steps, _Attempts(self, worker, step, part)
-        logs = worker.controller.take_step(attempts)
-        is_whole = attempts.fitting is part and extent == self.batch_size
-        if measurements.computed_steps > computed and is_whole:
-            self._worked[max(_sizes(part))] = fraction
-        return logs
+        size, number = _size(part), controller.run
+        passes = controller.repeats.passes
+        allows_passes = passes.are_possible
+        if size < self._failed_size:
+            is_untried = size > max(self._worked, default=0)
+            # Only a new size is likely to fail, and a copy in each step would cost time.
+            with passes.saving_all() if is_untried else contextlib.nullcontext():
+                try:
+                    logs = step(part)
+                except tf.errors.OpError as error:
+                    allows_passes = self._prepare_passes(error, part, number, is_untried)
+                else:
+                    if controller.step.computes and extent == self.batch_size:
+                        self._worked[size] = fraction
+                    return logs
+        pieces = _split(part, math.ceil(size / self._safe_size))
+        steps = [functools.partial(step, piece) for piece in pieces]
+        return passes.take(steps, fraction) if allows_passes else passes.refuse(steps[0])
 
-    def fitting(self, part: Part) -> Part:
-        """Returns as much of a part as is known to fit."""
-        if max(_sizes(part)) < self._failed_size:
-            return part
+    def _fraction(self, shares: Shares) -> float:
+        role = self._worker.role
+        return fractions(shares, role.num_workers)[role.task_index]
 
-        def first_rows(batch: Any) -> Any:
-            return rows.between(batch, 0, self.safe_size)
-
-        if (devices := len(_sizes(part))) == 1:
-            return part._replace(batch=first_rows(part.batch))
-        pieces = [
-            first_rows(variable_adapter.select_replica(n, part.batch)) for n in range(devices)
-        ]
-        return part._replace(batch=variable_adapter.per_replica(pieces))
-
-    def is_untried(self, size: int) -> bool:
-        return size > max(self._worked, default=0)
-
-    def shrink(self, size: int, devices: int) -> bool:
-        """Records a failure; returns whether the size is larger than without automatic shares."""
-        count = self._worker.role.num_workers
-        equal = math.ceil(self.batch_size / (count * devices))
-        if size <= equal:
-            return False
+    def _prepare_passes(
+        self, error: tf.errors.OpError, part: Part, number: int, is_untried: bool
+    ) -> bool:
+        """Undoes a step that has run out of memory, and returns whether passes can continue it."""
+        controller, size = self._worker.controller, _size(part)
+        usual_size = math.ceil(self.batch_size * self._usual_fraction / len(_on_devices(part)))
+        is_certain = isinstance(error, tf.errors.ResourceExhaustedError)
+        is_likely = is_untried and isinstance(error, _MAYBE_MEMORY) and controller.error is None
+        if not (is_certain or is_likely) or size <= usual_size:
+            raise error
+        passes = controller.repeats.passes
+        if not passes.retry(number):
+            if not is_certain:
+                raise error
+            raise MissingExamplesError(NO_REMEDY) from error
         smaller = [(each, fraction) for each, fraction in self._worked.items() if each < size]
         self._failed_size = size
-        self.safe_size, self.max_fraction = max([(equal, 1 / count), *smaller])
-        return True
-
-
-class _Attempts:
-    """The attempts at one step, for `RunController.take_step`."""
-
-    def __init__(
-        self, guard: MemoryGuard, worker: Worker, step: Callable[[Any], Any], part: Part
-    ) -> None:
-        self._guard, self._worker, self._step = guard, worker, step
-        self._part = self.fitting = part
-        self._saved: _SavedMetrics | None = None
-
-    def run(self) -> Any:
-        controller, part = self._worker.controller, self._part
-        self.fitting, self._saved = self._guard.fitting(part), None
-        if self.fitting is not part:
-            kept = sum(_sizes(self.fitting)) / sum(_sizes(part))
-            controller.reports.describe_input(cut_fraction=1 - kept)
-        elif self._guard.is_untried(max(_sizes(part))):
-            # A step that fails while it applies a deferred update could not be repeated.
-            with controller.up_to_date():
-                # Only a new size is likely to fail, and a copy in each step would cost time.
-                self._saved = [(copy, copy.numpy()) for copy in self._metric_copies()]
-        return self._step(self.fitting)
-
-    def can_avoid(self, error: Exception) -> bool:
-        sizes = _sizes(self.fitting)
-        is_out_of_memory = isinstance(error, tf.errors.ResourceExhaustedError)
-        return is_out_of_memory and self._guard.shrink(max(sizes), len(sizes))
-
-    def after_failure(self, can_retry: bool) -> None:
-        size = max(_sizes(self.fitting))
-        if can_retry:
-            say(self._repeating(size, self._restore_metrics(self._saved)))
-        else:
-            say(self._cannot_repeat(size))
-
-    def _metric_copies(self) -> list[tf.Variable]:
-        metrics = filter(variable_adapter.is_sync_on_read, self._worker.registry.alive())
-        return [copy for metric in metrics for copy in variable_adapter.components(metric)]
-
-    def _restore_metrics(self, saved: _SavedMetrics | None) -> bool:
-        """Removes a failed attempt from the metrics; returns whether all of them had been saved.
-
-        Other state is not restored, because the attempt may have loaded the job's values into it.
-        """
-        if saved is None:
-            return False
-        for copy, value in saved:
-            copy.assign(value)
-        # Tracing the attempt may have created a metric.
-        return {id(copy) for copy, _ in saved}.issuperset(map(id, self._metric_copies()))
-
-    def _repeating(self, size: int, has_restored_metrics: bool) -> str:
-        metrics = "" if has_restored_metrics else "this epoch's loss and training metrics, and in "
-        safe_size = self._guard.safe_size
-        return (
-            f"worker {self._worker.role.task_index} has run out of memory with {size} examples per "
-            f"device, and returns to {safe_size}. It repeats the step, which may count twice "
-            f"in {metrics}the state of layers, such as moving averages and random seeds. It leaves "
-            "out the rest of its part until other workers can take it. To avoid that, use a "
-            "smaller batch size or more workers"
+        self._safe_size, self.max_fraction = max([(usual_size, self._usual_fraction), *smaller])
+        remedy = (
+            f"now computes such a part in passes of at most {self._safe_size}. That affects only "
+            "the speed, and the statistics of local batch normalization"
+            if passes.are_possible
+            else "its step cannot be divided into passes. The workers compute such a batch with "
+            "their usual shares, so they wait for any absent one"
         )
-
-    def _cannot_repeat(self, size: int) -> str:
-        return (
-            f"worker {self._worker.role.task_index} has run out of memory with {size} examples per "
-            "device, and cannot repeat its step with fewer, because it has begun to update its "
-            'weights. Use a smaller batch size, or pass a list instead of worker_shares="auto"'
-        )
+        index = self._worker.role.task_index
+        say(f"worker {index} has run out of memory with {size} examples per device, and {remedy}")
+        return passes.are_possible
 
 
-def _sizes(part: Part) -> list[int]:
-    """Returns the number of examples on each device."""
-    devices = range(len(getattr(part.share, "values", [None])))
-    return [
-        rows.size_of_arrays(variable_adapter.select_replica(n, part.batch)) or 0 for n in devices
-    ]
+def _on_devices(part: Part) -> list[Part]:
+    count = len(getattr(part.share, "values", [None]))
+    return [variable_adapter.select_replica(device, part) for device in range(count)]
+
+
+def _size(part: Part) -> int:
+    """Returns the largest number of examples on one device."""
+    return max(rows.size_of_arrays(own.batch) or 0 for own in _on_devices(part))
+
+
+def _split(part: Part, count: int) -> list[Part]:
+    def piece(own: Part, index: int) -> Part:
+        found = rows.part(own.batch, index, count, own.number)
+        return own._replace(batch=found.batch, share=own.share * found.share)
+
+    with tf.device("/CPU:0"):
+        pieces = [[piece(own, index) for own in _on_devices(part)] for index in range(count)]
+    return [each[0] if len(each) == 1 else variable_adapter.per_replica(each) for each in pieces]

@@ -1,4 +1,4 @@
-"""Implements `worker_shares="auto"` for a `fit` whose workers slice each global batch."""
+"""Follows the job's schedule of shares in a `fit` whose workers slice each global batch."""
 
 from collections.abc import Callable
 
@@ -9,6 +9,7 @@ from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.strategies.replica_input.memory_guard import MemoryGuard
 from tf_syncdist.strategies.replica_input.share_follower import ShareFollower
 from tf_syncdist.strategies.replica_input.share_messages import describe_change
+from tf_syncdist.strategies.replica_input.share_option import ShareOption
 from tf_syncdist.worker.membership import say
 from tf_syncdist.worker.worker import Worker
 
@@ -19,6 +20,7 @@ class ScheduledShares:
     Args:
         worker: This worker.
         call: The `fit`.
+        option: Unless it is automatic, the schedule only says which workers have their share.
         min_fraction: Returns the smallest fraction of a batch of some size that a share may be.
         memory: Knows the largest one.
         batches: The number of batches in a pass; negative if it is endless or unknown.
@@ -28,6 +30,7 @@ class ScheduledShares:
         self,
         worker: Worker,
         call: KerasCall,
+        option: ShareOption,
         min_fraction: Callable[[int | None], float],
         memory: MemoryGuard,
         batches: int,
@@ -37,10 +40,14 @@ class ScheduledShares:
         self._epoch_steps = call.arguments.get("steps_per_epoch") or max(batches, 0)
         # The current epoch, and the job's step at its start.
         self._epoch = self._first_step = 0
-        self.follower = ShareFollower(
-            worker.session, worker.controller, self._stored_shares(), self._before_step
-        )
-        call.cleanup.callback(worker.controller.reports.record_load, None)
+        self._is_auto = is_auto = option.is_auto
+        session, controller = worker.session, worker.controller
+        initial = self._stored_shares() if is_auto else option.shares
+        self.follower = ShareFollower(session, controller, initial, self._before_step, is_auto)
+        call.cleanup.callback(controller.reports.record_load, None)
+        call.cleanup.callback(controller.repeats.forget_batches)
+        if not option.is_auto:
+            call.cleanup.callback(session.use_shares, option.shares)
 
     def _stored_shares(self) -> Shares:
         order = self._call.order
@@ -56,13 +63,13 @@ class ScheduledShares:
         start = self._call.input_start
         done = start.steps if epoch - self._call.first_epoch == start.epochs else 0
         self._epoch, self._first_step = epoch, self._worker.controller.run - done
+        self._worker.controller.repeats.begin_epoch()
 
     def end_epoch(self) -> None:
         """Does nothing, because the shares do not depend on epochs."""
 
-    def _before_step(self, before: Shares, shares: Shares) -> None:
-        worker, call = self._worker, self._call
-        controller, count = worker.controller, worker.role.num_workers
+    def _report_load(self, shares: Shares) -> None:
+        controller, call = self._worker.controller, self._call
         done, epochs = controller.run - self._first_step, call.arguments.get("epochs", 1)
         if self._epoch_steps:
             self._load.remaining_steps = max((epochs - self._epoch) * self._epoch_steps - done, 1)
@@ -73,8 +80,15 @@ class ScheduledShares:
         controller.reports.record_load(self._load)
         if call.order is not None:
             call.order.parts = InputParts(shares)
+
+    def _before_step(self, before: Shares, shares: Shares) -> None:
+        if self._is_auto:
+            self._report_load(shares)
         if shares == before:
             return
+        worker, size = self._worker, self._call.global_batch_size or self._memory.batch_size
+        controller, count = worker.controller, worker.role.num_workers
+        done = controller.run - self._first_step
         # The chief may be the worker that has left, or one that has just returned.
         stayed = {*holders(before, count)} & {*holders(shares, count)}
         speaker = min(stayed or holders(shares, count))

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 
-from tf_syncdist.balancing.proportions import Shares
+from tf_syncdist.balancing.proportions import Shares, holders, restricted
 from tf_syncdist.step.runtime.controller import RunController
 from tf_syncdist.transport.session.session import Session
 
@@ -18,6 +18,7 @@ class ShareFollower:
         controller: Its step controller.
         initial: The shares until the job's first change. They must be the same on all workers.
         on_step: Called before each step, with the previous shares and those of the step.
+        follows_speeds: Otherwise the workers with a share keep the proportions of `initial`.
     """
 
     def __init__(
@@ -26,16 +27,21 @@ class ShareFollower:
         controller: RunController,
         initial: Shares,
         on_step: Callable[[Shares, Shares], None],
+        follows_speeds: bool = True,
     ) -> None:
         self._session, self._controller = session, controller
-        self._initial, self._on_step = initial, on_step
+        self._initial, self._on_step, self._follows_speeds = initial, on_step, follows_speeds
+        self._scheduled = session.worker_shares
 
     def begin_step(self) -> Shares | None:
-        step, before = self._controller.run, self._session.worker_shares
-        if (shares := self._at(step)) != before:
-            self._session.use_shares(shares)
+        step, before = self._controller.run, self._scheduled
+        self._scheduled = self._at(step)
+        if self._scheduled != before:
             self._controller.reports.mark_untypical()
-        self._on_step(before, shares)
+        self._on_step(before, self._scheduled)
+        if (shares := self._controller.repeats.shares_of_update) is None:
+            shares = self._scheduled
+        self._session.use_shares(shares)
         return shares if self._may_compute(step) else None
 
     def expected(self) -> Shares | None:
@@ -44,7 +50,10 @@ class ShareFollower:
 
     def _at(self, step: int) -> Shares:
         shares = self._session.job_state.shares_at(step)
-        return self._initial if shares is None else shares
+        if shares is None or self._follows_speeds:
+            return self._initial if shares is None else shares
+        count = self._session.config.num_workers
+        return restricted(self._initial, holders(shares, count), count)
 
     def _may_compute(self, step: int) -> bool:
         # The job's last round reopens if all workers that have completed it are lost.

@@ -468,6 +468,11 @@ def has_none(spec: Any) -> bool:
     return any(type(leaf).__name__ == "NoneTensorSpec" for leaf in tf.nest.flatten(spec))
 
 
+def _unused_padding(spec: tf.TensorSpec) -> tf.Tensor:
+    with tf.device("/CPU:0"):
+        return tf.raw_ops.OptionalNone() if spec.dtype == tf.variant else tf.zeros((), spec.dtype)
+
+
 class Batching:
     """The arguments of `batch`, `padded_batch` or `ragged_batch`.
 
@@ -494,14 +499,30 @@ class Batching:
         self.pads_to_longest = any(-1 in shape.numpy() for shape in padded)
 
     def apply(self, pairs: tf.data.Dataset, size: int) -> tf.data.Dataset:
-        """Batches (int64 vector, example) pairs like the original dataset, `size` at a time."""
+        """Batches `size` pairs of fixed-shape tensors and an example, like the original dataset."""
         drops, batched = self.drops_remainder, self.dataset
         if self._is_ragged:
             specs = tf.nest.flatten(batched.element_spec)
             dtypes = {s.row_splits_dtype for s in specs if isinstance(s, tf.RaggedTensorSpec)}
             return pairs.ragged_batch(size, drops, *dtypes)
         if kind(batched) == "PaddedBatch":
-            shapes = (pairs.element_spec[0].shape, batched._padded_shapes)
-            values = (tf.constant(0, tf.int64), batched._padding_values)
-            return pairs.padded_batch(size, shapes, values, drops)
+            return self._padded(pairs, size)
         return pairs.batch(size, drops, parallel_calls(batched))
+
+    def _padded(self, pairs: tf.data.Dataset, size: int) -> tf.data.Dataset:
+        """`padded_batch` would refuse a variant, although one of a fixed shape needs no padding."""
+        batched, first = self.dataset, pairs.element_spec[0]
+        rows = tf.get_static_value(size) if self.drops_remainder else None
+        firsts = tf.nest.map_structure(lambda s: tf.TensorSpec([rows, *s.shape], s.dtype), first)
+        specs = tf.nest.map_structure(
+            lambda s: tf.TensorSpec([rows, *s.shape[1:]], s.dtype), batched.element_spec
+        )
+        shapes = tf.nest.map_structure(lambda s: tf.constant(s.shape.as_list(), tf.int64), first)
+        return copy(
+            batched,
+            [pairs],
+            batch_size=tf.cast(size, tf.int64),
+            padded_shapes=(shapes, batched._padded_shapes),
+            padding_values=(tf.nest.map_structure(_unused_padding, first), batched._padding_values),
+            structure=(firsts, specs),
+        )

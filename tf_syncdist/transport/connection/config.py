@@ -57,6 +57,8 @@ class SessionConfig(NamedTuple):
     cluster: tuple[tuple[str, ...], tuple[str, ...]] = ((), ())
     standbys: tuple[Standby, ...] = ()
     restart_seconds: float = 0.0
+    repeats_rounds: bool = False
+    waits_for_absent: bool = False
 
     @property
     def can_move(self) -> bool:

@@ -5,6 +5,7 @@ from typing import Any
 
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.collectives.description import Collective
+from tf_syncdist.transport.session.absent_workers import check_can_return
 from tf_syncdist.transport.session.link import Link, SessionPart
 
 # The last collective of a `fit`. Once it has closed, the `fit` can no longer fail for all workers.
@@ -157,6 +158,8 @@ class EndsClient(SessionPart):
         all_reduces = self._link.exchanges
 
         def is_settled() -> bool:
+            if not self._entered.is_common:
+                check_can_return(self._link)
             over = self._link.job_state.job_over
             is_over = all_reduces.is_over(step) or (over is not None and over.step <= step)
             return is_over or self._has_ended(input_pass, step)

@@ -38,6 +38,7 @@ class ContributionSender(SessionPart):
         arrays: Mapping[int, np.ndarray | rows.Rows] | Sequence[np.ndarray | rows.Rows],
         buckets: Sequence[Bucket] | None = None,
         weight: float | None = None,
+        on_absence: pb.Absence = pb.SKIP,
     ) -> None:
         """Sends this worker's values of some buckets of an exchange.
 
@@ -46,6 +47,7 @@ class ContributionSender(SessionPart):
                 stay as they are until the result has come. Empty if this worker keeps them back.
             buckets: What is sent; everything by default.
             weight: The factor by which the values have been multiplied; see `Contribution.weight`.
+            on_absence: What the aggregator does if a worker with a share is missing.
         """
         buckets = plan.buckets if buckets is None else buckets
         tensors = [t for bucket in buckets for t in bucket.tensors] if len(arrays) else []
@@ -54,7 +56,7 @@ class ContributionSender(SessionPart):
         for part in (s for bucket in buckets for s in bucket.slices):
             header = packing.header_of(part, plan, run, exchange)
             header.elapsed_seconds, header.withheld = elapsed, not flat
-            header.worker_shares[:] = self._link.worker_shares
+            header.worker_shares[:], header.on_absence = self._link.worker_shares, on_absence
             if weight is not None:
                 header.weight = weight
             if part.shard and self._cutoff_plan is not None:

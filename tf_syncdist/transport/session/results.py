@@ -44,11 +44,13 @@ class Exchange:
     Attributes:
         come: Received results that have not been consumed, by shard and slice.
         awaited: The results that must arrive before the waiting thread is woken.
+        incomplete: The consumed slices that lack a worker's share, each with its header.
     """
 
     def __init__(self) -> None:
         self.come: dict[tuple[int, int], Received] = {}
         self.awaited: set[tuple[int, int]] = set()
+        self.incomplete: list[tuple[Slice, pb.Result]] = []
         self._expected: tuple[Sequence[Slice], list[np.ndarray]] = ((), [])
 
     def expect(self, plan: ExchangePlan, arrays: Sequence[Output]) -> None:
