@@ -20,7 +20,7 @@ class Trait(enum.Enum):
     LISTED_SHARES = "a list of `worker_shares`"
     CUTOFF = "`backup_workers` or `cutoff`"
     UNTIMED_CUTOFF = "`backup_workers` or a `cutoff` without a learned time limit"
-    CUTOFF_WITH_SHARES = "the `cutoff` of a job with automatic shares"
+    CUTOFF_WITH_SHARES = "`cutoff=LearnedCutoff()`"  # With automatic shares, in place of CUTOFF.
     BACKUP_WORKERS = "more workers than a batch has pieces"
     PARTIAL = "`partial=True`"
     ELASTIC = "`elastic=True`"
@@ -128,7 +128,7 @@ TABLE: Mapping[Trait | Ability, Mapping[Trait, Rule]] = {
     },
     Trait.CUTOFF_WITH_SHARES: {
         Trait.WHOLE_BATCHES: _refused(
-            "workers with their own batches must wait for each other to agree on their sizes",
+            "no other worker could compute the batches of a late one",
             "Remove `whole_batches`, or remove `cutoff` if training would then wait for input",
         ),
     },

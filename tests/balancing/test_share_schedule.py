@@ -75,12 +75,12 @@ def test_an_absent_worker_is_covered_at_once_and_gets_its_compiled_share_back():
     assert changes[1:] == [(102, (3, 0, 3, 1)), (202, (3, 3, 3, 1))]
 
 
-def test_a_brief_absence_does_not_cause_a_long_compilation():
+def test_an_absence_changes_the_shares_however_long_the_compilation():
     def present(step):
         return (0, 1, 2) if step in (50, 51) or step >= 100 else range(4)
 
     changes = play(equal, present=present, load=lambda *_: {"compile_seconds": 60})
-    assert changes == [(105, (1, 1, 1, 0))]
+    assert changes == [(52, (1, 1, 1, 0)), (54, ()), (102, (1, 1, 1, 0))]
 
 
 @pytest.mark.parametrize(("steps", "count"), [(200, 0), (400, 1)])

@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping
 PATTERNS = {
     "nan": r"computed NaN or Inf|last epoch is nan or inf|ended with NaN",
     "diverged": r"diverged from worker",
-    "missing": r"workers are missing|continuing with \d+ of \d+ workers|a worker was lost during",
+    "missing": r"continuing with \d+ of \d+ workers|a worker was lost during",
 }
 
 

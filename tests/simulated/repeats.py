@@ -13,6 +13,8 @@ from unittest import mock
 import numpy as np
 
 from tf_syncdist.balancing.proportions import fractions, holders, in_whole_units
+from tf_syncdist.cutoff import LearnedCutoff
+from tf_syncdist.option_table import Trait
 from tf_syncdist.propagation.schedule_choice import ScheduleChooser
 from tf_syncdist.propagation.slices import TensorSpec
 from tf_syncdist.step.runtime.step_machine import Mode
@@ -199,8 +201,14 @@ class RepeatingJob(Job):
     def config(self, host):
         # Unlike model averaging, gradient accumulation does not announce its period.
         ahead = int(self.settings.layered)
-        config = super().config(host)._replace(steps_ahead=ahead)
+        traits = (Trait.AUTO_SHARES.name,) if self.settings.policy else ()
+        config = super().config(host)._replace(steps_ahead=ahead, traits=traits)
         return config._replace(repeats_rounds=True, waits_for_absent=True)
+
+    def compute(self):
+        if self.settings.policy and self.world.random.random() < 0.05:
+            self.world.sleep(self.world.random.uniform(1.0, 3.0))
+        return super().compute()
 
     def _direct(self):
         # In the first steps, `Faults` takes a restarted worker for a voter, and breaks the quorum.
@@ -234,6 +242,7 @@ def with_faults(seed):
         period=1 if waits else dice.choice((1, 1, 1, 3)),
         layered=is_layered,
         staggered=is_layered,
+        policy=LearnedCutoff() if seed % 3 == 2 else None,
     )
     return RepeatingJob(seed, settings, program_type)
 

@@ -9,7 +9,6 @@ import sys
 from unittest import mock
 
 from tf_syncdist.balancing.proportions import fractions, holders, in_whole_units
-from tf_syncdist.cutoff import LearnedCutoff
 from tf_syncdist.option_table import Trait
 from tf_syncdist.propagation.schedule_choice import ScheduleChooser
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
@@ -71,7 +70,6 @@ class ScheduleJob(SharesJob):
         first, expected = self._rows.setdefault(step, (host.number, rows))
         assert rows == expected, f"in step {step}, {first} has {expected}; {host.number} has {rows}"
         for lost in (one for one in self.hosts if one.is_lost and rows[one.number]):
-            # A cutoff continues while the loss has not been detected yet.
             if lost.number not in host.session.job_state.members:
                 self._steps_without[lost].add(step // self.settings.period)
             assert len(self._steps_without[lost]) <= MAX_ROUNDS_WITHOUT, f"{lost.number} is lost"
@@ -99,8 +97,6 @@ def with_faults(seed):
     settings = Settings(tuple(KINDS), 4, 2.0, workers, compute_seconds=0.3, layered=is_layered)
     if seed % 5 == 2:
         settings = settings._replace(period=3)
-    if seed % 3 == 0:
-        settings = settings._replace(policy=LearnedCutoff())
     return ScheduleJob(seed, settings, slow=seed // 3 % workers if seed % 7 < 3 else None)
 
 

@@ -208,16 +208,13 @@ MESSAGES = {
     ),
     # It also says that removing the cutoff keeps all examples, which trades speed for data.
     "late examples": Message(
-        examples.remedy, r"slow, use (.*?)\. To", lambda job: not waits(job), is_balanced
+        examples.remedy, r"slow, use (.*?)\. To", lambda job: job.drops_gradients, is_balanced
     ),
     "long examples": Message(
-        examples.remedy_for_bias, r"use (.*), with", lambda job: not waits(job), waits
-    ),
-    "missing workers": Message(
-        functools.partial(examples.remedy, cause="absent"),
-        r"them, use (.+)",
-        lambda job: not job.elastic,
-        lambda job: job.worker_shares.is_auto or job.elastic,
+        examples.remedy_for_bias,
+        r"use (.*?)(, with|; see)",
+        lambda job: job.drops_gradients,
+        lambda job: not job.drops_gradients,
     ),
     "repeated input work": Message(
         functools.partial(input_advice.advice_text, ["`map(f)`"], ["`map(f)`"]),
@@ -308,13 +305,13 @@ def test_advice_never_runs_in_a_circle(script):
     graph.prepare()  # It raises a `CycleError` that names the circle.
 
 
-def test_slow_hosts_lost_hosts_and_heavy_input_lead_to_one_setting():
-    names = ["missing workers", "repeated input work", "ignored whole_batches"]
+def test_slow_hosts_and_heavy_input_lead_to_one_setting():
+    names = ["report of a slow host", "repeated input work", "ignored whole_batches"]
     for settings in all_settings():
         if not settings & {"deterministic", "max_workers"}:
             for name in names * 2:
                 settings = followed(name, settings, frozenset()) or settings
-            assert {"auto", "whole_batches"} <= settings
+            assert "whole_batches" in settings and settings & {"auto", "list"}
 
 
 def test_a_slow_host_never_leads_to_backup_workers():

@@ -81,7 +81,7 @@ def view_of(job: Job) -> JobView:
             hello.shard,
             hello.num_shards,
             hello.strategy,
-            str(rounds.cutoff.policy),
+            shard.policy_name if rounds.pauses else str(rounds.cutoff.policy),
             not (hello.center or hello.serves),
             job.done.is_set() or job.ends.is_over,
             shard.quorum.state.epoch.epoch,

@@ -23,8 +23,6 @@ class RoundTimes(NamedTuple):
         gap_seconds: Time between the previous round and this one, as for the update.
         late_seconds: float64, shape `(num_workers,)`, or `None`. For a late worker, its step time
             as estimated from its latest steps; NaN if that is unknown.
-        shares: The relative sizes of the workers' parts of the batch; empty if they are equal. A
-            worker with a share of zero is not present.
     """
 
     run: int
@@ -33,7 +31,6 @@ class RoundTimes(NamedTuple):
     present: np.ndarray
     gap_seconds: float = 0.0
     late_seconds: np.ndarray | None = None
-    shares: tuple[int, ...] = ()
 
     def with_late_workers(self) -> RoundTimes:
         """Returns the round with the times that late workers would need after a punctual start."""
@@ -74,8 +71,6 @@ class Planner(Protocol):
 class SliceView(NamedTuple):
     """The input to a policy's decision about one gradient slice of a round.
 
-    If the workers' parts of the batch differ, each worker counts as often as its share says.
-
     Attributes:
         now: Time of the decision, in seconds on the aggregator's monotonic clock.
         opened_at: Time of the slice's first arrival, on the same clock.
@@ -87,7 +82,6 @@ class SliceView(NamedTuple):
         last_arrival_at: Time of the slice's latest contribution.
         stalled: Number of the `possible` workers that were late for the previous round, and have
             sent nothing since it ended.
-        unit: What these numbers count, for messages.
     """
 
     now: float
@@ -99,7 +93,6 @@ class SliceView(NamedTuple):
     round_started_at: float | None = None
     last_arrival_at: float = 0.0
     stalled: int = 0
-    unit: str = "workers"
 
 
 class Decision(NamedTuple):
@@ -169,8 +162,8 @@ def close_after(count: int, view: SliceView) -> Decision:
     if view.contributions < needed or not view.contributions:
         return Decision(False, None, f"{view.contributions} of {needed} contributions", needed)
     if needed < count:
-        return Decision(True, None, f"only {needed} of {count} {view.unit} are left to wait for")
-    return Decision(True, None, f"the first {needed} of {view.num_workers} {view.unit} arrived")
+        return Decision(True, None, f"only {needed} of {count} workers are left to wait for")
+    return Decision(True, None, f"the first {needed} of {view.num_workers} workers arrived")
 
 
 def least_count(min_fraction: float, num_workers: int) -> int:

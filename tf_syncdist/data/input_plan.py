@@ -109,7 +109,7 @@ class ReplicaLayout:
         has_gpus: Whether they are GPUs.
         is_elastic: Whether the assignment of pieces to workers is recomputed in each step.
         whole_batches: Whether inputs are divided at their source where that is possible.
-        waits_for_all: Whether every round waits for all workers.
+        waits_for_all: Whether no round drops a late worker, so that all read the same batches.
         changes_shares: Whether the sizes of the workers' parts follow their speeds.
         repeats_rounds: Whether the other workers compute the part of an absent one.
     """
@@ -122,11 +122,6 @@ class ReplicaLayout:
     waits_for_all: bool = True
     changes_shares: bool = False
     repeats_rounds: bool = False
-
-    @property
-    def is_aligned(self) -> bool:
-        """Whether all workers read the same batch in a step, so that a late one skips batches."""
-        return self.waits_for_all or self.changes_shares
 
 
 class Division(enum.Enum):
@@ -325,7 +320,7 @@ def _division(data: DatasetFacts, fit: FitInput | None, layout: ReplicaLayout) -
 
 
 def _replayed(fit: FitInput, layout: ReplicaLayout, batches: int) -> ReplayedInput:
-    if not layout.is_aligned:
+    if not layout.waits_for_all:
         return ReplayedInput.KEPT
     # Skipping by number requires that each step consumes exactly one batch.
     if fit.reads_single_steps and batches != UNKNOWN_LENGTH:
@@ -336,7 +331,9 @@ def _replayed(fit: FitInput, layout: ReplicaLayout, batches: int) -> ReplayedInp
 def _reading(fit: FitInput, layout: ReplicaLayout, batches: int, has_own_batches: bool) -> Reading:
     # One iterator serves all epochs where a worker's position does not match the epoch's end. With
     # a seed, a new iterator over arrays would also repeat the previous order.
-    needs_one_iterator = fit.array_batches is not None or has_own_batches or not layout.is_aligned
+    needs_one_iterator = (
+        fit.array_batches is not None or has_own_batches or not layout.waits_for_all
+    )
     repeats = needs_one_iterator and batches >= 0 and not fit.creates_own_batches
     why_not_prefetched = _why_not_prefetched(fit, layout, batches) if layout.has_gpus else ""
     prefetches = layout.has_gpus and not why_not_prefetched
@@ -353,7 +350,7 @@ def _reading(fit: FitInput, layout: ReplicaLayout, batches: int, has_own_batches
 
 def _why_not_prefetched(fit: FitInput, layout: ReplicaLayout, batches: int) -> str:
     # A batch cannot be copied ahead if the progress of the other workers decides about it.
-    if not layout.is_aligned:
+    if not layout.waits_for_all:
         return "with backup workers or a cutoff, a worker's next batch depends on the others"
     if layout.is_elastic:
         return "with `elastic=True`, a worker's next pieces depend on the others"

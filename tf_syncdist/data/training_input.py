@@ -134,7 +134,7 @@ class ReplicaInput:
         )
         if fit is not None:
             # With a cutoff, a rejoining worker continues at a position of its own.
-            self._input.check.is_positioned = layout.is_aligned
+            self._input.check.is_positioned = layout.waits_for_all
             self._input.check.is_real = fit.is_real
         self.preparer: Any = None
         if plan.division is Division.PREPARED_IN_STEP:
@@ -266,7 +266,7 @@ class ReplicaInput:
                 own,
                 self._for_steps,
                 self._job,
-                is_aligned=self._layout.is_aligned,
+                is_aligned=self._layout.waits_for_all,
                 skips_replayed=self._divided.can_skip,
                 only_seeks=plan.agrees_on_sizes,
             )

@@ -94,7 +94,8 @@ def _trace_for_all_sizes(hooks: FitHooks, step: Any, keys: TraceKeys, first: Any
     is_dense = _shapes_of(tf.nest.flatten(variable_adapter.select_replica(0, first))) is not None
     is_global = hooks.is_elastic or hooks.tracer.replicas_in_update == 1
     is_single_part = isinstance(first, Part) and isinstance(first.share, tf.Tensor)
-    if not (is_dense and (is_global or is_single_part) and keys.allows_general_trace):
+    is_worth_trying = keys.has_only_stock_code or (hooks.changes_shares and is_single_part)
+    if not (is_dense and (is_global or is_single_part) and is_worth_trying):
         return
     attempt = GeneralTrace(first.batch if isinstance(first, Part) else first)
     # A step that needs a static size can raise anything. The static trace reports other errors.
@@ -152,6 +153,9 @@ def _with_direct_calls(
         if keys and keys.first_size is None and not step.experimental_get_tracing_count():
             if hooks.changes_shares or not iterator.has_static_size:
                 _trace_for_all_sizes(hooks, step, keys, batch)
+            if hooks.worker.has_rounds:
+                compilations = hooks.worker.controller.measurements.compilations
+                compilations.record_generality(keys.has_general_trace)
         leaves = tf.nest.flatten(batch)
         shapes = _shapes_of(leaves)
         streak = streaks.get(iterator)

@@ -111,5 +111,7 @@ def remedy(job: Traits, cause: str = "late") -> str:
 
 def remedy_for_bias(job: Traits) -> str:
     change = advise(Problem.LONG_EXAMPLES, job)
-    option = f"use {change}, with gradient accumulation" if change else "remove the cutoff"
+    option = f"use {change}" if change else "remove the cutoff"
+    if change and Trait.PARTIAL in change.add:
+        option += ", with gradient accumulation"
     return f"To train all lengths alike, {option}{_SEE}"

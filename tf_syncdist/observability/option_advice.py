@@ -49,8 +49,10 @@ _REMEDIES = {
         ((Trait.AUTO_SHARES,), (Trait.LISTED_SHARES,), (Trait.ELASTIC,)),
         replaceable=(*_DROPS_WORK, Trait.LISTED_SHARES),
     ),
-    Problem.RANDOM_DELAYS: _Row(((Trait.CUTOFF,),)),
-    Problem.LONG_EXAMPLES: _Row(((Trait.PARTIAL,),), replaceable=(Trait.CUTOFF,)),
+    Problem.RANDOM_DELAYS: _Row(((Trait.AUTO_SHARES, Trait.CUTOFF_WITH_SHARES), (Trait.CUTOFF,))),
+    Problem.LONG_EXAMPLES: _Row(
+        ((Trait.AUTO_SHARES,), (Trait.PARTIAL,)), replaceable=(Trait.CUTOFF,)
+    ),
     Problem.HEAVY_INPUT: _Row(((Trait.WHOLE_BATCHES,),), replaceable=(Trait.CUTOFF_WITH_SHARES,)),
     Problem.SLOW_NETWORK: _Row(((Trait.LOW_RANK,),)),
     Problem.COPIED_GRADIENTS: _Row(((Trait.SEVERAL_DEVICES,),)),

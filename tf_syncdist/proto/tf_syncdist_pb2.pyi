@@ -515,7 +515,7 @@ class ExampleCount(_message.Message):
     def __init__(self, fit: _Optional[int] = ..., total: _Optional[float] = ..., late: _Optional[float] = ..., absent: _Optional[float] = ..., nonfinite: _Optional[float] = ..., in_batches: bool = ..., first_step: _Optional[int] = ..., next_step: _Optional[int] = ..., updates: _Optional[int] = ..., absent_workers: _Optional[_Iterable[int]] = ..., has_warned: bool = ..., is_routine: bool = ..., rescaling: _Optional[float] = ...) -> None: ...
 
 class StepInput(_message.Message):
-    __slots__ = ("batch_size", "reads_next_pass", "is_skipped", "is_complete", "example_size", "seconds", "traits", "why_fixed", "has_overflowed")
+    __slots__ = ("batch_size", "reads_next_pass", "is_skipped", "is_complete", "example_size", "seconds", "traits", "why_fixed", "has_overflowed", "is_accumulating", "previous_batch_size")
     BATCH_SIZE_FIELD_NUMBER: _ClassVar[int]
     READS_NEXT_PASS_FIELD_NUMBER: _ClassVar[int]
     IS_SKIPPED_FIELD_NUMBER: _ClassVar[int]
@@ -525,6 +525,8 @@ class StepInput(_message.Message):
     TRAITS_FIELD_NUMBER: _ClassVar[int]
     WHY_FIXED_FIELD_NUMBER: _ClassVar[int]
     HAS_OVERFLOWED_FIELD_NUMBER: _ClassVar[int]
+    IS_ACCUMULATING_FIELD_NUMBER: _ClassVar[int]
+    PREVIOUS_BATCH_SIZE_FIELD_NUMBER: _ClassVar[int]
     batch_size: int
     reads_next_pass: bool
     is_skipped: bool
@@ -534,7 +536,9 @@ class StepInput(_message.Message):
     traits: _containers.RepeatedScalarFieldContainer[str]
     why_fixed: str
     has_overflowed: bool
-    def __init__(self, batch_size: _Optional[int] = ..., reads_next_pass: bool = ..., is_skipped: bool = ..., is_complete: bool = ..., example_size: _Optional[float] = ..., seconds: _Optional[float] = ..., traits: _Optional[_Iterable[str]] = ..., why_fixed: _Optional[str] = ..., has_overflowed: bool = ...) -> None: ...
+    is_accumulating: bool
+    previous_batch_size: int
+    def __init__(self, batch_size: _Optional[int] = ..., reads_next_pass: bool = ..., is_skipped: bool = ..., is_complete: bool = ..., example_size: _Optional[float] = ..., seconds: _Optional[float] = ..., traits: _Optional[_Iterable[str]] = ..., why_fixed: _Optional[str] = ..., has_overflowed: bool = ..., is_accumulating: bool = ..., previous_batch_size: _Optional[int] = ...) -> None: ...
 
 class ShareChange(_message.Message):
     __slots__ = ("step", "shares")

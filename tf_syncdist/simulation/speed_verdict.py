@@ -7,6 +7,7 @@ import numpy as np
 
 from tf_syncdist.balancing.proportions import Shares, by_speed
 from tf_syncdist.cutoff import BackupWorkers, LearnedCutoff
+from tf_syncdist.cutoff.policies import pause_limit
 from tf_syncdist.observability.diagnosis import MeasuredUpdates, diagnose_workers
 from tf_syncdist.observability.option_advice import Problem, advise
 from tf_syncdist.option_table import Trait, Traits, traits_named
@@ -19,8 +20,7 @@ _MIN_GAIN = 1.1
 _MAX_PLANNED_UPDATES = 300
 _MIN_UPDATES = 10
 _MAX_NAMED = 3
-# A cutoff alone would drop a worker that always needs this many times as long as the fastest.
-_UNEVEN = 1.25
+_CUTOFFS = {Trait.CUTOFF, Trait.CUTOFF_WITH_SHARES}
 _FIXED_SHARES = "the shares of a divided source follow the speeds between passes, or never"
 _NO_REMEDY = "no option is expected to gain 10 % in this job; see docs/cutoffs.md"
 
@@ -72,7 +72,7 @@ def judge(
     # An elastic job balances its workers as finely as its pieces allow.
     if not waiting or (Trait.ELASTIC in job and found.slow and found.between_steps is None):
         return None if found.is_premature else SpeedVerdict()
-    takes = "would, without the cutoff, take" if Trait.CUTOFF in job else "takes"
+    takes = "would, without the cutoff, take" if job & _CUTOFFS else "takes"
     loss = (
         f"waiting for the slowest worker {takes} {100 * waiting / total:.0f} % of an update: "
         f"{1000 * waiting:.0f} of {1000 * total:.0f} ms"
@@ -146,20 +146,35 @@ def learned_cutoff_gain(updates: MeasuredUpdates) -> float | None:
     return gain if gain * used >= _MIN_GAIN else None
 
 
+def lossless_cutoff_gain(updates: MeasuredUpdates) -> float | None:
+    """Returns how much faster `LearnedCutoff` makes steps with automatic shares, unless little."""
+    arrivals = np.sort(updates.seconds(), axis=1)
+    gaps, rounds = np.sort(np.diff(arrivals).max(axis=1)), arrivals[:, -1]
+    part = 1 / arrivals.shape[1]
+    cost = pause_limit.cost_of_repeating(float(np.median(rounds)), part)
+    limit = pause_limit.best_limit(gaps, cost, part)
+    (lost,) = pause_limit.lost_seconds(gaps, np.array([limit]), cost, part)
+    gain = float(rounds.sum() / (rounds.sum() - gaps.sum() + lost))
+    return gain if gain >= _MIN_GAIN else None
+
+
 def _about_random_delays(updates: MeasuredUpdates, job: Traits) -> str:
     in_the_way = job & {Trait.WHOLE_BATCHES, Trait.LISTED_SHARES}
-    if not advise(Problem.RANDOM_DELAYS, job - in_the_way):
+    if Trait.CUTOFF in job or not (change := advise(Problem.RANDOM_DELAYS, job - in_the_way)):
         return ""
-    if not (gain := learned_cutoff_gain(updates)):
-        return "" if in_the_way or Trait.AUTO_SHARES in job else _about_backups(updates)
-    option, busy = "cutoff=tf_syncdist.cutoff.LearnedCutoff()", updates.busy_seconds
-    change = advise(Problem.SLOW_HOST, job - in_the_way)
-    needs_shares = Trait.LISTED_SHARES in job or busy.max() > _UNEVEN * busy.min()
-    if needs_shares and change and Trait.AUTO_SHARES in change.add:
-        option = f'worker_shares="auto", {option}'
+    option = "cutoff=tf_syncdist.cutoff.LearnedCutoff()"
+    if Trait.CUTOFF_WITH_SHARES in change.add:
+        gain, how = lossless_cutoff_gain(updates), "with all data"
+        option = option if Trait.AUTO_SHARES in job else f'worker_shares="auto", {option}'
     elif Trait.LISTED_SHARES in job:
         return ""
-    effect = f"make steps about {gain:.1f} times as fast, by dropping delayed gradients"
+    else:
+        gain, how = learned_cutoff_gain(updates), "by dropping delayed gradients"
+        if not gain:
+            return "" if in_the_way else _about_backups(updates)
+    if not gain:
+        return ""
+    effect = f"make steps about {gain:.1f} times as fast, {how}"
     if Trait.WHOLE_BATCHES in job:
         return f"if the input keeps up without `whole_batches`, {option} could {effect}"
     return f"{option} would {effect}; see docs/cutoffs.md"

@@ -72,7 +72,7 @@ def capabilities_of(job: Traits, overlaps: bool = False) -> StepCapabilities:
         return Capability(rule.why, rule.fix) if rule else Capability()
 
     # These options change the updates by design.
-    drops_examples = Trait.PARTIAL in job or (Trait.CUTOFF in job and Trait.AUTO_SHARES not in job)
+    drops_examples = Trait.PARTIAL in job or Trait.CUTOFF in job
     return StepCapabilities(
         shares_batch=capability(Ability.SHARE_BATCH),
         waits_for_all=capability(Ability.WAIT_FOR_ALL),

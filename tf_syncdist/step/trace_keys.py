@@ -3,7 +3,7 @@
 Keras traces a step for the shapes of the first batch, and again with unknown sizes when they
 change. If they may change and the step runs only Keras' own code (`stock_steps.py`), `fit` begins
 with the second trace. That trace serves all batches, unless a setting changes before Keras would
-trace again.
+trace again. With automatic shares, custom code gets it too, and a retrace where Keras has one.
 
 Otherwise all workers must retrace together. A worker sees only its own part of the batch: if the
 last batch is one example short, one worker would retrace and the others would not. So each batch
@@ -62,12 +62,14 @@ class TraceKeys:
         self._has_second_trace = False
 
     @property
-    def allows_general_trace(self) -> bool:
+    def has_only_stock_code(self) -> bool:
         return self._read_settings() is not None
 
     def record_general_trace(self) -> None:
-        self._traced_values = self._read_settings()
-        self.has_general_trace = self._traced_values is not None
+        settings = self._read_settings()
+        # The settings of custom code are unknown, so they never compare equal.
+        self._traced_values = settings if settings is not None else [object()]
+        self.has_general_trace = True
 
     def for_element(self, element: Any) -> Any:
         """Returns an element of the input of `fit` with its key, if it needs one."""

@@ -65,7 +65,7 @@ class ReplicaFitHooks(FitHooks):
         self._calls: list[KerasCall] = []
         self.keys_traces = worker.member is not None
         self.changes_shares = shares.is_auto
-        self.has_batch_for_each_step = bool(tracer.capabilities.waits_for_all) or shares.is_auto
+        self.has_batch_for_each_step = bool(tracer.capabilities.waits_for_all)
         self.preparer: Preparer | None = None
         self.input_advice: InputAdvice | None = None
         self.why_input_moves_rows = ""

@@ -63,14 +63,13 @@ class ReplicaOptions:
     def _received(self, role: ClusterRole | None = None, num_devices: int = 1) -> dict[Trait, str]:
         """Returns the traits of the options and the cluster, each with its cause for an error."""
         shares, num_ps = self.worker_shares, len(role.aggregators) if role else 0
-        has_cutoff, cutoff = not waits_for_all(self.cutoff), f"cutoff={self.cutoff}"
-        has_limit = isinstance(self.cutoff, LearnedCutoff) and self.cutoff.min_gain is not None
+        has_cutoff, cutoff = self.drops_gradients, f"cutoff={self.cutoff}"
         candidates = (
             (Trait.AUTO_SHARES, shares.is_auto, 'worker_shares="auto"'),
             (Trait.LISTED_SHARES, shares.shares, f"worker_shares={shares.given}"),
             (Trait.CUTOFF, has_cutoff, cutoff),
-            (Trait.UNTIMED_CUTOFF, has_cutoff and not has_limit, cutoff),
-            (Trait.CUTOFF_WITH_SHARES, has_limit and shares.is_auto, cutoff),
+            (Trait.UNTIMED_CUTOFF, has_cutoff and not self._has_limit, cutoff),
+            (Trait.CUTOFF_WITH_SHARES, self._has_limit and shares.is_auto, cutoff),
             (Trait.PARTIAL, self.partial, "partial=True"),
             (Trait.ELASTIC, self.elastic, "elastic=True"),
             (Trait.PIECES, self.pieces, f"pieces={self.pieces}"),
@@ -150,9 +149,18 @@ class ReplicaOptions:
         return 1 if self.min_workers is None else self.min_workers
 
     @property
+    def _has_limit(self) -> bool:
+        return isinstance(self.cutoff, LearnedCutoff) and self.cutoff.min_gain is not None
+
+    @property
+    def drops_gradients(self) -> bool:
+        """Whether the cutoff applies a round without a late worker, instead of repeating it."""
+        return not (waits_for_all(self.cutoff) or (self._has_limit and self.worker_shares.is_auto))
+
+    @property
     def repeats_rounds(self) -> bool:
         """Whether the job must not apply a round that lacks a worker's examples."""
-        return waits_for_all(self.cutoff) and not (self.partial or self.elastic)
+        return not (self.drops_gradients or self.partial or self.elastic)
 
     @property
     def divides_source(self) -> bool:

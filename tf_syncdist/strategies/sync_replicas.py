@@ -7,7 +7,6 @@ from typing import Any
 import tensorflow as tf
 
 from tf_syncdist.cutoff.planning import CutoffPolicy
-from tf_syncdist.cutoff.policies.registry import waits_for_all
 from tf_syncdist.data import sharding
 from tf_syncdist.data.batches import rows
 from tf_syncdist.data.input_plan import (
@@ -90,8 +89,9 @@ class SyncReplicasStrategy(KerasStrategy):
         worker_shares: The relative sizes of the workers' parts of each global batch in `fit`, for
             machines of unequal speed or memory. `[2, 1]` gives worker 0 two thirds. "auto" follows
             the speeds that it measures, and logs its list. The update remains that of one process.
-            "auto" also works with `cutoff=LearnedCutoff()`. A list also divides validation, and a
-            single process ignores it. See docs/cutoffs.md. Default: equal parts.
+            With "auto" and `cutoff=LearnedCutoff()`, the other workers also compute the part of one
+            that pauses. A list also divides validation, and a single process ignores it. See
+            docs/cutoffs.md. Default: equal parts.
         partial: Whether a straggler contributes the microbatches that it has finished. Use it if
             some batches take longer than others, such as long sequences. Requires an optimizer with
             `gradient_accumulation_steps`. Default: `False`.
@@ -355,7 +355,7 @@ class SyncReplicasStrategy(KerasStrategy):
             has_gpus=are_gpus(devices),
             is_elastic=bool(chosen.pieces),
             whole_batches=chosen.divides_source,
-            waits_for_all=waits_for_all(chosen.cutoff),
+            waits_for_all=not chosen.drops_gradients,
             changes_shares=shares.is_auto,
             repeats_rounds=chosen.repeats_rounds,
         )
@@ -364,7 +364,7 @@ class SyncReplicasStrategy(KerasStrategy):
                 f"runs of this job will differ despite `deterministic=True`, because {rule.why}. "
                 f"{rule.fix}"
             )
-        drops_examples = chosen.partial or not layout.is_aligned
+        drops_examples = chosen.partial or not layout.waits_for_all
         self._division = InputDivision(worker, layout, shares, drops_examples, self._begin_input)
         worker.turn_policy = TurnPolicy(shares.shares, may_measure=not chosen.deterministic)
         self._advice = StragglerAdvice(worker, chosen)

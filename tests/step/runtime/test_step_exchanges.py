@@ -24,7 +24,7 @@ class Session:
     def exchanges_of(self, run: int) -> None:
         """No run is over."""
 
-    def send(self, run, exchange, way, arrays, buckets, weight) -> None:
+    def send(self, run, exchange, way, arrays, buckets, weight, on_absence) -> None:
         tensors = [tensor for bucket in buckets for tensor in bucket.tensors]
         self.sent += [(exchange, tensor) for tensor in tensors if tensor in arrays]
 

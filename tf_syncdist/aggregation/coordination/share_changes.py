@@ -1,6 +1,9 @@
 """Records the schedule of the workers' shares in the job metadata."""
 
+from collections.abc import Sequence
+
 from tf_syncdist.aggregation.reduce.contributions import check_seconds
+from tf_syncdist.aggregation.rounds.round_events import Closed
 from tf_syncdist.aggregation.workers.part import JobPart, Shard
 from tf_syncdist.balancing.proportions import Shares, holders
 from tf_syncdist.balancing.share_schedule import (
@@ -13,9 +16,6 @@ from tf_syncdist.balancing.share_schedule import (
 from tf_syncdist.option_table import Trait
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
-# A cutoff hides a pause. A worker that is this many steps behind counts as absent.
-_MAX_LAG_STEPS = 32
-
 
 class ShareChanges(JobPart):
     """Connects a `ShareScheduler` to the coordinator shard."""
@@ -26,6 +26,10 @@ class ShareChanges(JobPart):
         self._follows_speeds = Trait.AUTO_SHARES in shard.traits
         has_shares = self._follows_speeds or shard.hello.repeats_rounds
         self._is_active = has_shares and not self._rounds.follows
+        # The latest step with a result, and the workers that have had a share in that result.
+        self._step, self._holders = -1, set[int]()
+        # The last step that was repeated without each worker.
+        self._missed: dict[int, int] = {}
 
     def record(self, worker: int, message: pb.StepFinished) -> None:
         if not self._follows_speeds:
@@ -35,10 +39,26 @@ class ShareChanges(JobPart):
             check_seconds(value, worker)
         self._scheduler.add(worker, message.step, load if message.HasField("load") else None)
 
-    def decide(self, step: int, first_changeable: int, in_use: Shares) -> None:
-        """Extends the schedule. Call it before sending results of `step`, which has `in_use`."""
+    def before_results(self, closed: Sequence[Closed], changeable: int, in_use: Shares) -> None:
+        """Extends the schedule, given the first changeable step and the shares of these slices."""
         if not self._is_active:
             return
+        step, present = closed[0].key.run, {*holders(in_use, self._hello.num_workers)}
+        is_first = step != self._step
+        if is_first:
+            self._step, self._holders = step, present
+        is_first_attempt = present == self._holders and step not in self._missed.values()
+        for one in closed:
+            if one.absence == pb.REPEAT:
+                present = present.intersection(one.contributors)
+        # A repetition that another shard has caused shows only in its shares.
+        missing, self._holders = self._holders - present, self._holders & present
+        self._missed |= dict.fromkeys(missing, step)
+        if is_first or missing:
+            # The repetition is the round that must close before the change takes effect.
+            self._decide(step, changeable - bool(missing and is_first_attempt), in_use)
+
+    def _decide(self, step: int, first_changeable: int, in_use: Shares) -> None:
         recorded = self._quorum.state.message.share_changes
         schedule = [ShareChange(change.step, tuple(change.shares)) for change in recorded]
         previous = self._rounds.runs_announced - 1
@@ -53,9 +73,10 @@ class ShareChanges(JobPart):
 
     def _present(self, previous: int, shares: Shares) -> list[int]:
         """Returns the workers that keep their share, and those that have caught up."""
-        with_share = {*holders(shares, self._hello.num_workers)}
+        with_share, position = holders(shares, self._hello.num_workers), self._rounds.position
         return [
             worker
             for worker in self._roster.awaited
-            if previous - self._rounds.position(worker) <= _MAX_LAG_STEPS * (worker in with_share)
+            if position(worker) > self._missed.get(worker, -1)
+            and (worker in with_share or position(worker) >= previous)
         ]

@@ -26,7 +26,7 @@ class LeftOutExamples(JobPart):
     def __init__(self, shard: Shard, tell: Callable[[str], None]) -> None:
         super().__init__(shard)
         self._tell, self._ledger = tell, shard.rounds.examples
-        self._bias = None if shard.waits_for_all else BiasedDrops()
+        self._bias = None if shard.waits_for_all or shard.rounds.pauses else BiasedDrops()
         self._late_rounds = collections.Counter[int]()
         self._named: set[int] = set()
 
@@ -43,6 +43,8 @@ class LeftOutExamples(JobPart):
         given = report.input
         if given.is_skipped:
             self._ledger.add_omitted(worker, report)
+        elif given.is_accumulating and report.outcome == pb.REPLAYED:
+            self._ledger.add_replayed(worker, report)
         if progress.unused is not None:
             self._record_round(worker, report, progress.unused)
         is_typical = not (report.is_first or report.has_compiled or report.nonfinite)

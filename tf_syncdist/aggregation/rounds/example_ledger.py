@@ -4,6 +4,7 @@ The first report of a round has the size of its batch. The part of a worker that
 round follows from the shares, and counts by the fraction of the gradients that lacks it.
 """
 
+import collections
 import copy
 from collections.abc import Collection, Iterable, Mapping
 
@@ -32,6 +33,7 @@ class ExampleLedger:
         self.absent: set[int] = set()
         # The steps that have accumulated gradients for the next update, and their examples.
         self._held_steps = self._held_examples = 0
+        self._replayed = collections.defaultdict[int, float](float)
 
     def restore(self, stored: Iterable[pb.ExampleCount]) -> None:
         """Adopts the newest version of each count in a job state and in the workers' snapshots."""
@@ -55,15 +57,24 @@ class ExampleLedger:
             present: The workers that count as late, and not as absent, if a round lacks them.
         """
         count, size = self._count_for(fit, report), report.input.batch_size
-        if not report.all_reduces:
+        given = report.input
+        if not report.all_reduces or given.is_accumulating:
             self._held_steps += 1
-            self._held_examples += size or 1
+            if given.has_overflowed:
+                count.total += size or 1
+                self._add_overflow(count, size or 1)
+            else:
+                self._held_examples += size or 1
             return count
         # The update includes the steps that have accumulated gradients, or that a failover hides.
         usual = round((count.next_step - count.first_step) / count.updates) if count.updates else 0
         steps, count.next_step = max(report.step + 1 - count.next_step, 0), report.step + 1
         # In batches of this step's size, because the last one of an epoch may be short.
-        batches = steps and steps - self._held_steps + self._held_examples / (size or 1)
+        unreported, previous = steps - self._held_steps - 1, given.previous_batch_size
+        earlier = self._held_examples + unreported * max(size or 1, previous)
+        if unreported > 0 and previous and not self._held_steps:
+            earlier -= max(size - previous, 0)
+        batches = steps and 1 + earlier / (size or 1)
         # The hidden updates precede the failover, and thus the loss that may have caused it.
         hidden = max(steps - max(usual, self._held_steps + 1), 0) if usual else 0
         self._held_steps = self._held_examples = 0
@@ -92,12 +103,24 @@ class ExampleLedger:
             setattr(count, cause, getattr(count, cause) + missed * examples)
             used -= examples
         if report.input.has_overflowed and batches:
-            # Loss scaling skips only this step, and keeps the gradients that were accumulated.
-            count.nonfinite += used
-            healthy = count.total * (_SETTLING_STEPS / count.updates + _RESCALING_FRACTION)
-            if count.rescaling + used <= healthy:
-                count.rescaling += used
+            self._add_overflow(count, used)
+        for worker, examples in self._replayed.items():
+            count.late += examples * (1 - unused.get(worker, (0.0, False))[0])
+        self._replayed.clear()
         return count
+
+    def _add_overflow(self, count: pb.ExampleCount, examples: float) -> None:
+        """Loss scaling skips only one step, and keeps the gradients that were accumulated."""
+        count.nonfinite += examples
+        healthy = count.total * (_SETTLING_STEPS / max(count.updates, 1) + _RESCALING_FRACTION)
+        if count.rescaling + examples <= healthy:
+            count.rescaling += examples
+
+    def add_replayed(self, worker: int, report: pb.StepFinished) -> None:
+        """Records a microbatch that a worker lacks, in case it is in time for the update."""
+        is_current = bool(self.counts) and report.step >= self.counts[-1].next_step
+        if is_current and not (report.input.is_complete or report.input.has_overflowed):
+            self._replayed[worker] += self._part(worker, report.input.batch_size)
 
     def add_omitted(self, worker: int, report: pb.StepFinished) -> None:
         """Counts what a worker has not computed of its own part, unless that was late anyway."""

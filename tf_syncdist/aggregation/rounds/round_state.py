@@ -15,6 +15,7 @@ from tf_syncdist.control.quorum import Quorum
 from tf_syncdist.control.roster import Roster
 from tf_syncdist.cutoff import FullSync, SliceView
 from tf_syncdist.cutoff.planning import CutoffPolicy, Decision, Plan
+from tf_syncdist.cutoff.policies.pause_limit import PauseLimit
 from tf_syncdist.cutoff.policies.registry import is_fixed
 from tf_syncdist.propagation.slices import ITEM_BYTES
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
@@ -72,7 +73,6 @@ class Run:
         arrivals: When each worker was first heard of in it.
         began_at: When the first one was.
         abstained: Who has said that nothing more comes from it, until the run is over.
-        shares: The workers' shares of its batch, if they differ.
     """
 
     timer: RoundTimer | None
@@ -80,7 +80,6 @@ class Run:
     arrivals: dict[int, float] = dataclasses.field(default_factory=dict)
     began_at: float = 0.0
     abstained: set[int] = dataclasses.field(default_factory=set)
-    shares: tuple[int, ...] = ()
 
 
 class GuardedCutoff:
@@ -132,6 +131,7 @@ class RoundState:
         elastic: Whether the workers that are present share out the pieces of each batch.
         repeats: Whether they repeat incomplete rounds. In both cases, a worker that was cut off
             may count other all-reduces in a step, and will restore the others' state.
+        pauses: Ends a policy's wait for late workers, if the others can repeat the round.
 
     Attributes:
         cutoff: The policy, or what has taken its place.
@@ -162,6 +162,7 @@ class RoundState:
         is_timed: bool = True,
         elastic: bool = False,
         repeats: bool = False,
+        pauses: PauseLimit | None = None,
     ) -> None:
         self.num_workers = num_workers
         self.replicas_to_aggregate = policy.replicas_to_aggregate(num_workers)
@@ -171,7 +172,7 @@ class RoundState:
         self.rounds = self.inherited_rounds = 0
         self.roster = Roster(num_workers)
         self.quorum = quorum or Quorum(num_workers, is_alone=True)
-        self.cutoff = GuardedCutoff(policy)
+        self.cutoff, self.pauses = GuardedCutoff(policy), pauses
         # What a fixed policy has answered, which depends on nothing but how many contributions a
         # slice has, and can have. To ask it again takes a third of the time of a contribution.
         self._is_fixed = is_fixed(policy)

@@ -46,9 +46,7 @@ class RoundTimer:
             self.arrive(worker, now, elapsed_seconds)
             self._count[worker] = _ALL
 
-    def times(
-        self, run: int, slices: int, takes_part: Iterable[int], shares: tuple[int, ...]
-    ) -> RoundTimes | None:
+    def times(self, run: int, slices: int, takes_part: Iterable[int]) -> RoundTimes | None:
         """Returns how long everybody took, of those that could take part, if that is known."""
         if self.closed_at is None or not math.isfinite(self.opened_at):
             return None
@@ -57,11 +55,5 @@ class RoundTimer:
         present = np.zeros(len(seconds), bool)
         present[list(takes_part)] = True
         present |= ~np.isnan(seconds)
-        if shares:
-            has_share = np.array(shares) > 0
-            seconds[~has_share] = np.nan
-            present &= has_share
         gap = self.opened_at - self._since if math.isfinite(self._since) else 0.0
-        return RoundTimes(
-            run, seconds, self.closed_at - self.opened_at, present, gap, shares=shares
-        )
+        return RoundTimes(run, seconds, self.closed_at - self.opened_at, present, gap)

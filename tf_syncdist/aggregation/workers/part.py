@@ -68,9 +68,11 @@ class Shard:
         self.traits = traits_named(hello.traits)
         try:
             self.policy = deserialize(hello.cutoff)
-            if Trait.AUTO_SHARES in self.traits and isinstance(self.policy, cutoff.LearnedCutoff):
-                self.policy = PauseLimit(**self.policy.get_config())
             self.waits_for_all = waits_for_all(self.policy)
+            self.policy_name, pauses = str(self.policy), None
+            if Trait.AUTO_SHARES in self.traits and isinstance(self.policy, cutoff.LearnedCutoff):
+                pauses = PauseLimit(hello.num_workers, self.policy.min_fraction, hello.steps_ahead)
+                self.policy = cutoff.FullSync()
             self.center_policy = center_policies.deserialize(hello.center) if hello.center else None
             if hello.deterministic and not self.waits_for_all:
                 received = f"cutoff={hello.cutoff}"
@@ -97,6 +99,7 @@ class Shard:
                 is_timed=bool(record_trace) or not is_fixed(self.policy),
                 elastic=hello.elastic,
                 repeats=hello.repeats_rounds,
+                pauses=pauses,
             )
         except ValueError as e:
             raise invalid(str(e)) from e

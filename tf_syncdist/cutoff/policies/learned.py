@@ -52,11 +52,13 @@ class LearnedCutoff(PlannedPolicy):
     limit, after which further waiting is expected to lower the throughput. It hides delays that
     were not predicted, and later rounds do not wait for that worker until it responds again.
 
-    With `worker_shares="auto"`, only the time limit applies, and `min_fraction` counts examples.
+    With `worker_shares="auto"`, nothing is dropped. The job then learns how long to wait for a late
+    worker before the others compute its part, and `min_fraction`, which counts examples, is the
+    only argument that applies.
 
-    It uses whichever of four predictors has recently been most accurate: a deep Markov model,
-    hidden Markov chains, a smoother, or the times of recent rounds. The first two are trained on
-    the job's own rounds in a low-priority process. The other two are available after one round.
+    Otherwise it uses whichever of four predictors has recently been most accurate: a deep Markov
+    model, hidden Markov chains, a smoother, or the times of recent rounds. The first two are
+    trained on the job's own rounds in a low-priority process. The others need only one round.
 
     A trained model identifies workers by index, so it is ignored in a job with a different number
     of workers. A worker that leaves is excluded from predictions until it rejoins.
@@ -184,20 +186,15 @@ class LearnedPlanner:
         self._least = least_count(policy.min_fraction, num_workers)
         self._choice = CountChoice(policy.min_gain)
         self._note = ""
-        self._forget()
-        if model is not None and model.num_workers == num_workers:
-            self.use(model)
-        elif model is not None:
-            self._note = f"; the model is for {model.num_workers} workers, not {num_workers}"
-
-    def _forget(self) -> None:
-        """Discards all rounds and models."""
-        policy, num_workers = self._policy, self._num_workers
         self._recorder = Recorder(num_workers, max(_MOST_ROUNDS, policy.warmup_rounds))
         self._experts = Experts(untrained(num_workers, policy.seed, policy.min_gain is not None))
         self._present = np.ones(num_workers, bool)
         self._rounds = 0
         self._lesson_at = policy.warmup_rounds
+        if model is not None and model.num_workers == num_workers:
+            self.use(model)
+        elif model is not None:
+            self._note = f"; the model is for {model.num_workers} workers, not {num_workers}"
 
     def observe(self, times: RoundTimes) -> None:
         if np.isnan(times.seconds).all():
@@ -218,10 +215,7 @@ class LearnedPlanner:
                 "The step time model predicted a non-finite value: "
                 f"{order[~np.isfinite(order)][0]} from {self._experts.followed}."
             )
-        return self._plan_for(arrivals, order, f"predicted by {self._experts.followed}{self._note}")
-
-    def _plan_for(self, arrivals: np.ndarray, order: np.ndarray, reason: str) -> Plan:
-        """Returns the plan for some sampled rounds, whose mean arrival times are `order`."""
+        reason = f"predicted by {self._experts.followed}{self._note}"
         count = self._choice.choose(order, self._least)
         min_gain = self._policy.min_gain
         if min_gain is None:

@@ -1,50 +1,169 @@
-"""What `LearnedCutoff` becomes in a job with automatic shares: a time limit that hides pauses.
+"""Decides when a job with automatic shares repeats a round without a late worker. No I/O or clocks.
 
-The shares give a slow worker less to do. A cutoff that planned to drop that worker, or whose limit
-were shorter than its usual step, would discard the examples that the shares are about to save.
+This is what `LearnedCutoff` means in such a job. A *gap* is the time between two consecutive
+arrivals at a slice, so it stays small if all workers slow down together. A slice closes as
+incomplete once its gap exceeds the limit that would have lost the least time in recent rounds.
 """
 
+import collections
 import dataclasses
+import math
+import statistics
+from collections.abc import Collection, Hashable, Iterable
 
 import numpy as np
 
-from tf_syncdist.cutoff.planning import Decision, Plan, RoundTimes, SliceView
-from tf_syncdist.cutoff.policies.learned import LearnedCutoff, LearnedPlanner
-from tf_syncdist.cutoff.policies.time_limit import best_limit
-from tf_syncdist.cutoff.predictors import models
-from tf_syncdist.cutoff.predictors.models import RunTimeModel
+from tf_syncdist.balancing.proportions import Shares, fractions, holders, restricted
+
+_KEPT_GAPS, _KEPT_ROUNDS, _MIN_ROUNDS = 1000, 9, 3
+# The limit is chosen again after this many rounds, and after each long gap.
+_INTERVAL = 8
+# A gap that was seen may recur this much longer.
+_MARGIN = 1.25
+# The gaps that have not been seen yet, in units of the cost of repeating. With them, a job that has
+# had no pause waits as long as repeating would take, which loses at most twice the optimum.
+_PRIOR = np.array([0.125, 0.25, 0.5, 1.0, 10.0])
+# The steps from a worker's response until it has its share again.
+_REJOIN_STEPS = 3
 
 
-@dataclasses.dataclass(frozen=True, repr=False)
-class PauseLimit(LearnedCutoff):
-    """Waits for the whole batch until the learned time limit. Its `SliceView` counts shares."""
-
-    def __repr__(self) -> str:
-        return repr(LearnedCutoff(**self.get_config()))
-
-    def decide(self, view: SliceView) -> Decision:
-        plan = view.plan and view.plan._replace(count=view.num_workers)
-        return super().decide(view._replace(plan=plan))
-
-    def planner(self, num_workers: int) -> PausePlanner:
-        model = None if self.model is None else models.load(self.model)
-        return PausePlanner(self, num_workers, model)
+def cost_of_repeating(round_seconds: float, part: float, steps_ahead: int = 0) -> float:
+    """Returns the time of the discarded attempts, and of the late worker's idle steps."""
+    return round_seconds * (1 + steps_ahead + part * _REJOIN_STEPS)
 
 
-class PausePlanner(LearnedPlanner):
-    """Plans only a limit, and forgets its times when the shares change."""
+def lost_seconds(gaps: np.ndarray, limits: np.ndarray, cost: float, part: float) -> np.ndarray:
+    """Returns the time that some rounds lose with each limit.
 
-    def __init__(self, policy: PauseLimit, num_workers: int, model: RunTimeModel | None) -> None:
-        super().__init__(policy, num_workers, model)
-        self._shares: tuple[int, ...] = ()
+    Args:
+        gaps: The longest gap of each round, in ascending order.
+        limits: The candidates.
+        cost: The time that a repetition adds.
+        part: The late worker's fraction of the job's speed, which the rest of its pause lacks.
+    """
+    waited = np.searchsorted(gaps, limits, side="right")
+    sums = np.concatenate([[0.0], np.cumsum(gaps)])
+    repeated = len(gaps) - waited
+    return sums[waited] + repeated * ((1 - part) * limits + cost) + part * (sums[-1] - sums[waited])
 
-    def observe(self, times: RoundTimes) -> None:
-        if times.shares != self._shares:
-            self._shares = times.shares
-            self._forget()
-        super().observe(times)
 
-    def _plan_for(self, arrivals: np.ndarray, order: np.ndarray, reason: str) -> Plan:
-        settings = self._choice.gap_seconds, self._policy.min_gain or 0.0
-        limit = best_limit(arrivals, self._least, *settings, awaits_slowest=True)
-        return Plan(len(order), limit.expected_seconds, reason, limit.seconds)
+def best_limit(gaps: Collection[float], cost: float, part: float) -> float:
+    """Returns the limit that minimizes the expected step time; see `lost_seconds`.
+
+    Example:
+
+    >>> healthy, pausing = [0.01] * 100, [0.01] * 90 + [5.0] * 10
+    >>> best_limit(healthy, 1.0, 0.25), best_limit(pausing, 1.0, 0.25)
+    (1.25, 0.0125)
+    """
+    samples = np.sort(np.concatenate([np.fromiter(gaps, float, len(gaps)), cost * _PRIOR]))
+    return _MARGIN * float(samples[np.argmin(lost_seconds(samples, samples, cost, part))])
+
+
+@dataclasses.dataclass(slots=True)
+class _Arrivals:
+    """When the first and the latest worker with a share has arrived at a slice."""
+
+    first: float
+    latest: float
+
+
+class PauseLimit:
+    """Learns the gaps of one shard's rounds.
+
+    Args:
+        num_workers: The size of the job.
+        min_fraction: The part of the batch that must have arrived before the others count as late.
+        steps_ahead: For how many further steps a late worker keeps its share.
+
+    Attributes:
+        seconds: The current limit.
+        compile_seconds: For each worker, what a part of a new size costs.
+    """
+
+    def __init__(self, num_workers: int, min_fraction: float, steps_ahead: int = 0) -> None:
+        self.seconds, self.compile_seconds = math.inf, [0.0] * num_workers
+        self._count, self._min_fraction, self._steps_ahead = num_workers, min_fraction, steps_ahead
+        self._gaps = collections.deque[float](maxlen=_KEPT_GAPS)
+        self._durations = collections.deque[float](maxlen=_KEPT_ROUNDS)
+        # How long after the first one each worker has arrived, in its last two rounds.
+        self._delays = [collections.deque([0.0, 0.0], maxlen=2) for _ in range(num_workers)]
+        # The slices at which late workers have been cut off, until these respond.
+        self._cut_off: dict[int, _Arrivals] = {}
+        self._used: set[Shares] = set()
+        # The time that waiting has lost only because a repetition would have needed a compilation.
+        self._regret = 0.0
+        self._ended_at = self._now = -math.inf
+        self._rounds = self._chosen_at = 0
+        self._slices: dict[Hashable, _Arrivals] = {}
+        self._round_delays: dict[int, float] = {}
+        self._round_gap, self._is_typical = 0.0, True
+
+    def arrive(self, key: Hashable, worker: int, shares: Shares, now: float) -> None:
+        """Records a contribution to an open slice."""
+        self._now = now
+        if shares and not shares[worker]:
+            return
+        if shares not in self._used:
+            self._used.add(shares)
+            self._regret = 0.0
+        times = self._slices.setdefault(key, _Arrivals(now, now))
+        self._round_gap, times.latest = max(self._round_gap, now - times.latest), now
+        self._round_delays[worker] = max(self._round_delays.get(worker, 0.0), now - times.first)
+
+    def deadline(
+        self, key: Hashable, shares: Shares, arrived: Collection[int], missing: Collection[int]
+    ) -> float:
+        """Returns when to stop waiting for the `missing` workers, all of which have a share."""
+        parts, times = fractions(shares, self._count), self._slices.get(key)
+        if times is None or sum(parts[worker] for worker in arrived) < self._min_fraction - 1e-9:
+            return math.inf
+        if not (awaited := {*missing}.difference(self._cut_off)):
+            return -math.inf
+        # A worker that is late twice in a row is slow, and must be measured to get less.
+        usual = times.first + _MARGIN * max(min(self._delays[worker]) for worker in awaited)
+        compiles = self._compile_cost(restricted(shares, arrived, self._count))
+        return max(usual, times.latest + self.seconds + max(compiles - self._regret, 0.0))
+
+    def cut_off(self, key: Hashable, workers: Iterable[int]) -> None:
+        """Records that a slice has closed without some workers."""
+        self._is_typical = False
+        for worker in workers:
+            self._cut_off.setdefault(worker, self._slices[key])
+
+    def respond(self, worker: int, now: float | None = None) -> None:
+        """Records any message about a step, which ends the pause of a late worker."""
+        if (times := self._cut_off.pop(worker, None)) is not None:
+            now = self._now if now is None else now
+            self._delays[worker].append(now - times.first)
+            self._add_gap(now - times.latest)
+
+    def end_round(self, has_compiled: bool) -> None:
+        duration, self._ended_at = self._now - self._ended_at, self._now
+        if not has_compiled:
+            for worker, delay in self._round_delays.items():
+                if worker not in self._cut_off:
+                    self._delays[worker].append(delay)
+            if self._is_typical and math.isfinite(duration):
+                self._rounds += 1
+                self._durations.append(duration)
+                self._regret += max(self._round_gap - self.seconds, 0.0)
+                self._add_gap(self._round_gap)
+        self._slices, self._round_delays, self._round_gap, self._is_typical = {}, {}, 0.0, True
+
+    def _add_gap(self, seconds: float) -> None:
+        self._gaps.append(seconds)
+        is_due = math.isinf(self.seconds) or self._rounds >= self._chosen_at + _INTERVAL
+        if len(self._durations) >= _MIN_ROUNDS and (is_due or seconds > self.seconds):
+            part, self._chosen_at = 1 / self._count, self._rounds
+            cost = cost_of_repeating(statistics.median(self._durations), part, self._steps_ahead)
+            self.seconds = best_limit(self._gaps, cost, part)
+
+    def _compile_cost(self, shares: Shares) -> float:
+        """Returns the longest compilation that a repetition with these shares would need."""
+        if shares in self._used or not any(self.compile_seconds):
+            return 0.0
+        parts = fractions(shares, self._count)
+        known = [fractions(used, self._count) for used in self._used]
+        new = (w for w in holders(shares, self._count) if all(k[w] != parts[w] for k in known))
+        return max((self.compile_seconds[worker] for worker in new), default=0.0)

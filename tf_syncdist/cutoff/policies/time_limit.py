@@ -39,13 +39,7 @@ class TimeLimit(NamedTuple):
     throughput: float
 
 
-def best_limit(
-    arrivals: np.ndarray,
-    least: int,
-    gap_seconds: float,
-    min_gain: float,
-    awaits_slowest: bool = False,
-) -> TimeLimit:
+def best_limit(arrivals: np.ndarray, least: int, gap_seconds: float, min_gain: float) -> TimeLimit:
     """Tries candidate limits on sampled rounds, and returns the best one.
 
     Args:
@@ -53,13 +47,11 @@ def best_limit(
         least: The minimum number of contributions.
         gap_seconds: The time between two rounds.
         min_gain: See `LearnedCutoff`.
-        awaits_slowest: Whether the limit must exceed the usual time of the last arrival.
     """
     arrivals = np.maximum(arrivals, _MIN_SECONDS)
     count = arrivals.shape[1]
     step, whole_round = np.median(arrivals[:, [count // 2, -1]], axis=0).tolist()
-    shortest = whole_round if awaits_slowest else step
-    limits = (1 + min_gain) * np.geomspace(shortest, _MAX_FACTOR * whole_round, _NUM_CANDIDATES)
+    limits = (1 + min_gain) * np.geomspace(step, _MAX_FACTOR * whole_round, _NUM_CANDIDATES)
     contributions, seconds = _limited_rounds(arrivals, limits, least, min_gain)
 
     # With an unseen delay, a round lasts as long as the limit. That makes a longer one costly.
@@ -96,7 +88,7 @@ def _break_even_factor(contributions: np.ndarray | int, count: int, min_gain: fl
 
 def decide_by_limit(view: SliceView, count: int, limit_seconds: float, min_gain: float) -> Decision:
     """Decides about a slice that has the minimum number of contributions, but not `count`."""
-    received = f"{view.contributions} of {view.num_workers} {view.unit}"
+    received = f"{view.contributions} of {view.num_workers} workers"
     # A stalled worker has exceeded an earlier limit. Waiting again would repeat that cost in every
     # round of a long pause.
     awaited = min(count, view.possible - view.stalled)

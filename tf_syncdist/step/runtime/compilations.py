@@ -49,7 +49,8 @@ class Compilations:
         self._usual: collections.deque[float] = collections.deque(maxlen=_KEPT_STEPS)
         self._with_xla: collections.deque[float] = collections.deque(maxlen=_KEPT_STEPS)
         self._recompilations, self._lost_seconds = 0, 0.0
-        self._retrace_seconds = 0.0
+        # The latest trace's duration, and that of its first step.
+        self._last_trace, self._serves_all_sizes = (0.0, 0.0), False
         self._has_advised = False
 
     @property
@@ -59,8 +60,14 @@ class Compilations:
 
     @property
     def new_size_seconds(self) -> float:
-        """What another batch size costs: a compilation by XLA, or what the last one has cost."""
-        return max(self.compile_seconds, self._retrace_seconds)
+        """What another batch size costs: a compilation by XLA, or what the last trace has cost."""
+        tracing, first_step = self._last_trace
+        retrace = 0.0 if self._serves_all_sizes else tracing + self._excess(first_step)
+        return max(self.compile_seconds, retrace)
+
+    def record_generality(self, serves_all_sizes: bool) -> None:
+        """Records whether the step of `fit` has one trace for all batch sizes."""
+        self._serves_all_sizes = serves_all_sizes
 
     def expect(self, function: StepFunction, signatures: Sequence[Hashable]) -> None:
         """Describes the next step. Each device compiles for itself, and has its own signature."""
@@ -87,10 +94,10 @@ class Compilations:
         function, signatures, self._signatures = self._function, self._signatures, ()
         self.is_compiling &= computed
         if self.is_compiling:
+            self._last_trace = self.trace_seconds, seconds
             if function.variables in self._traced_variables:
                 self._recompilations += 1
-                self._retrace_seconds = self.trace_seconds + self._excess(seconds)
-                self._lost_seconds += self._retrace_seconds
+                self._lost_seconds += self.trace_seconds + self._excess(seconds)
             if function.uses_xla:
                 self._with_xla.append(seconds)
             self._traced_variables.add(function.variables)

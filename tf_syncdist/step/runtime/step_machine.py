@@ -154,6 +154,13 @@ class Step(NamedTuple):
         return is_early and self.is_running and self.previous is None
 
     @property
+    def is_accumulating(self) -> bool:
+        """Whether a finished step has left out the all-reduce of its accumulated gradients."""
+        if self.site is None or not self.site.variables_to_undo.accumulations:
+            return False
+        return self.sums.all_reduces - self.attempt.first_all_reduce < len(self.site.exchanges)
+
+    @property
     def has_incomplete_previous(self) -> bool:
         return self.previous is not None and bool(self.previous.sums.survivors)
 

@@ -17,6 +17,8 @@ from tf_syncdist.step.runtime.step_machine import Step
 from tf_syncdist.step.runtime.step_reports import StepReports
 from tf_syncdist.transport.session.session import Session
 
+_LONG_STALL_SECONDS = 3.0
+
 
 class StepMeasurements:
     """Receives the moments of each step. The methods for those are listed in their order.
@@ -44,6 +46,7 @@ class StepMeasurements:
         self._begun_at = self._applied_at = self._first_end = self._last_end = 0.0
         self._waited_before, self._traced_step = 0.0, -1
         self._first_fit: int | None = None
+        self._compiled_shares = session.worker_shares
 
     @contextlib.contextmanager
     def tracing(self, step: int, fit: int) -> Iterator[None]:
@@ -143,3 +146,10 @@ class StepMeasurements:
         if has_rejoined and self._first_fit in (None, fit):
             seconds = 0.0
         session.exchanges.send_compiling(step, seconds)
+        before, self._compiled_shares = self._compiled_shares, session.worker_shares
+        stall = self.compilations.new_size_seconds
+        if session.worker_shares != before and stall >= _LONG_STALL_SECONDS:
+            self._advise(
+                f"training pauses for about {stall:.0f} s, because the step is traced or compiled "
+                "for the new size of a worker's part. That happens once for each size"
+            )

@@ -85,6 +85,7 @@ class StepReports:
     def end_step(self, compute_seconds: float, input_seconds: float) -> None:
         """Keeps the input's description for the step that ends, whose report may be deferred."""
         self._work_seconds = compute_seconds + input_seconds
+        self._next_input.previous_batch_size = self._input.batch_size
         self._input.CopyFrom(self._next_input)
         self._input.seconds = max(compute_seconds, 0.0)
 
@@ -102,6 +103,7 @@ class StepReports:
         if self._counts_examples:
             report.input.CopyFrom(self._input)
             report.input.is_complete = step.attempt.on_absence != pb.SKIP
+            report.input.is_accumulating = step.is_accumulating
             report.input.is_skipped = step.mode is Mode.REPLAY and step.share > 0
         if self._load is not None:
             report.load.CopyFrom(self._load)
