@@ -81,7 +81,7 @@ def test_workers_that_notice_their_signals_apart_end_with_the_same_bits(tmp_path
     assert rest.common("arrays", "sha256") == uninterrupted(2)
 
 
-def test_the_others_train_on_and_warn_if_one_worker_is_preempted(tmp_path):
+def test_the_others_take_the_examples_if_one_worker_is_preempted(tmp_path):
     arguments = {
         "signal": {"epoch": 0, "step": 1, "workers": [2]},
         "backup": {"grace_seconds": 120, "keep": 100, "delete_checkpoint": False},
@@ -90,7 +90,7 @@ def test_the_others_train_on_and_warn_if_one_worker_is_preempted(tmp_path):
     }
     job = run(tmp_path / "job", 3, [2], **arguments)
     assert job.common("callbacks", "iterations") == 15
-    assert job.logs["worker 0"].count("this epoch has left out some examples") == 1
+    assert "without worker 2" in job.logs["worker 0"] and "left out" not in job.logs["worker 0"]
     assert positions(tmp_path / "job" / "callbacks")[0] in [(0, 3), (0, 4)]
 
 

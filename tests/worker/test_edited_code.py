@@ -139,7 +139,7 @@ def test_a_refused_worker_0_keeps_the_only_aggregator_running(tmp_path, project)
     assert "worker 1 is now the chief" in job.text("job") and "no chief" not in job.text("job")
 
 
-def test_a_job_with_a_refused_worker_0_warns_and_saves_on_sigterm(tmp_path, project):
+def test_a_job_with_a_refused_worker_0_continues_and_saves_on_sigterm(tmp_path, project):
     script = project / "train.py"
     launch = ["-m", "tf_syncdist.launch", "--num_workers=2", "--max_restarts=1"]
     command = [*fork_server().proxy_for(script), "SyncReplicasStrategy", "backups"]
@@ -148,7 +148,7 @@ def test_a_job_with_a_refused_worker_0_warns_and_saves_on_sigterm(tmp_path, proj
         job.wait_for("job", "epoch ended", count=4)
         script.write_text(SCRIPT + "# Edited.\n")
         os.kill(int(re.search(r"worker 0\] process (\d+)", job.text("job"))[1]), signal.SIGKILL)
-        job.wait_for("job", "this epoch has left out some examples")
+        job.wait_for("job", "without worker 0")
         # Within ten seconds of a checkpoint of all workers, the job would keep that one.
         # These epochs sleep for longer.
         job.wait_for("job", "epoch ended", count=job.text("job").count("epoch ended") + 40)

@@ -11,19 +11,13 @@ pytestmark = pytest.mark.timeout(400)
 
 
 @pytest.mark.parametrize("kind", ["arrays", "dataset"])
-def test_each_epoch_misses_other_examples(tmp_path, kind):
+def test_each_epoch_has_all_examples(tmp_path, kind):
     statuses = {"worker 1": -signal.SIGKILL}
     job = run_job(
         "lost_share.py", tmp_path, workers=2, arguments={"input": kind}, statuses=statuses
     )
-    assert job.common("result")[1:] == [[2, 3, 6, 7], [0, 1, 4, 5]]
-    assert job.logs["worker 0"].count("this epoch has left out some examples") == 1
-
-
-def test_a_job_with_a_cutoff_warns_too(tmp_path):
-    arguments, statuses = {"input": "arrays", "backup_workers": 1}, {"worker 1": -signal.SIGKILL}
-    job = run_job("lost_share.py", tmp_path, workers=2, arguments=arguments, statuses=statuses)
-    assert job.logs["worker 0"].count("this epoch has left out some examples") == 1
+    assert job.common("result") == [[*range(8)]] * 3
+    assert "left out" not in job.logs["worker 0"]
 
 
 def test_a_restarted_worker_gets_the_state_of_the_callbacks(tmp_path):

@@ -59,6 +59,8 @@ class Notices(JobPart):
             return "no quorum, so training pauses until enough workers reconnect"
         behind = {*workers} & self._roster.catching_up if config.has_rounds else set()
         count = len(workers) - len(behind)
+        if self._rounds.awaits_absent and count < self._hello.num_workers:
+            return "training waits for all workers, because none can take another's examples"
         text = f"continuing with {count} of {self._hello.num_workers} workers"
         return f"{text}, and {len(behind)} catching up" if behind else text
 

@@ -37,7 +37,6 @@ def test_the_epoch_after_a_loss_has_each_example_once(job):
     steps = uses_in_steps(job, "records")
     np.testing.assert_allclose(steps[-COUNT // BATCH :].sum(axis=0), 1, atol=1e-4)
     messages = job.results[0]["records"]["messages"]
-    assert "this epoch has left out some examples" in messages
     assert re.search(r", 0\] from step 1 of epoch 2, without worker 2\. .* more memory", messages)
 
 

@@ -78,12 +78,11 @@ def test_a_repeated_step_counts_once_in_the_metrics(jobs):
     assert set(job.common("full_memory", "logs")["steps"]) == {20}
 
 
-def test_a_paused_worker_continues_with_the_batch_of_the_job(jobs):
+def test_a_pause_costs_no_example(jobs):
     uses = np.reshape(jobs["learned"].common("paused", "uses"), (50, 12))
     fast, slow = jobs["learned"].each("paused", "size")
-    assert slow < fast and uses.max() == 1
-    # The pause leaves out the rows of worker 1, which trains the last batches again.
-    assert not uses[26:32, -1].any() and uses[40:, -1].any()
+    assert slow < fast and (uses == 1).all()
+    assert "with worker 1 again" in jobs["learned"].results[0]["paused"]["messages"]
 
 
 def test_a_slow_worker_validates_evaluates_and_predicts_less(jobs):
@@ -97,11 +96,10 @@ def test_input_and_loops_that_need_equal_parts_are_refused(jobs):
         assert what in error and "Remove `worker_shares`" in error
 
 
-def test_the_gradient_keeps_its_scale_without_the_largest_share(jobs, plain):
+def test_the_others_take_the_largest_share(jobs, plain):
     comparison.assert_same_state(jobs["lost"], "lost_worker", plain["lost_worker"])
     messages = jobs["lost"].common("lost_worker", "messages")
-    assert "which the report counts. Each epoch may lack the same examples" in messages
-    assert '`worker_shares="auto"` instead of a list of `worker_shares`' in messages
+    assert "without worker 1" in messages
 
 
 def test_a_job_resumes_with_other_shares(plain, tmp_path):

@@ -13,8 +13,7 @@ import tensorflow as tf
 import tf_syncdist
 
 EXAMPLES = 8
-BACKUP_WORKERS = task.ARGUMENTS.get("backup_workers", 0)
-strategy = tf_syncdist.SyncReplicasStrategy(BACKUP_WORKERS, **task.PATIENCE)
+strategy = tf_syncdist.SyncReplicasStrategy(**task.PATIENCE)
 directory = Path(task.ARGUMENTS["directory"])
 
 
@@ -22,9 +21,6 @@ def kill(batch=None, logs=None):
     if strategy.worker_index == 1 and not (directory / "killed").exists():
         (directory / "killed").touch()
         os.kill(os.getpid(), signal.SIGKILL)
-    # With a backup worker, the chief could finish before the loss.
-    while BACKUP_WORKERS and 1 in strategy._worker.session.job_state.members:
-        time.sleep(0.1)
 
 
 def examples_of_each_epoch():

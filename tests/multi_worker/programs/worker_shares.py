@@ -142,9 +142,8 @@ def kill_once(victims):
 
 
 def lost_worker():
-    """All examples are equal, so the survivor's gradient is that of the whole batch."""
     kill = keras.callbacks.LambdaCallback(on_train_batch_end=lambda batch, logs: kill_once([1]))
-    return fit(X[[0] * 24], Y[[0] * 24], batch_size=12, callbacks=[kill])
+    return fit(X[:24], Y[:24], batch_size=12, callbacks=[kill])
 
 
 def rejoining():

@@ -145,6 +145,7 @@ class RoundState:
         exchanges: How many exchanges each run had that is over and kept.
         without_input: From which run on a worker has no input, as far as one has said so.
         finished: The workers whose scripts have ended the job. No slice waits for them.
+        awaits_absent: Whether the latest closed slice would have waited for an absent worker.
         plan: The plan for the round in progress, if there is one.
         wake_at: When to call `tick` if nothing arrives before, in seconds.
     """
@@ -195,6 +196,7 @@ class RoundState:
         self._abandoned_until = 0
         self.without_input: dict[int, int] = {}
         self.finished: set[int] = set()
+        self.awaits_absent = False
         # Those without input that count as zeros in a sum.
         self._counts_as_zeros: set[int] = set()
         # Changes whenever others can contribute than before, if the roster does not.
