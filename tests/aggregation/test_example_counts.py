@@ -38,6 +38,32 @@ def test_each_cause_is_counted_with_the_size_of_its_batch():
     assert count.trained == 41 and ledger.counts[0].absent_workers == [1]
 
 
+def test_a_worker_that_is_late_for_an_update_loses_all_its_scaled_microbatches():
+    ledger = ExampleLedger(2, 2)
+    for step in range(3):
+        ledger.add_round(1, report(step, is_accumulating=True), {}, {0, 1})
+    ledger.add_round(1, report(3, all_reduces=2), {1: LACKS}, {0, 1})
+    assert counted(ledger) == [ExampleCount(1, 4 * 96, late=4 * 48)]
+
+
+@pytest.mark.parametrize(("unused", "late"), [({}, 48), ({1: LACKS}, 96)])
+def test_a_replayed_microbatch_counts_once(unused, late):
+    ledger = ExampleLedger(2, 2)
+    ledger.add_round(1, report(0, is_accumulating=True), {1: LACKS}, {0, 1})
+    ledger.add_replayed(1, report(0, outcome=pb.REPLAYED, is_accumulating=True))
+    ledger.add_round(1, report(1, all_reduces=2), unused, {0, 1})
+    assert counted(ledger) == [ExampleCount(1, 2 * 96, late=late)]
+
+
+@pytest.mark.parametrize(("hidden", "next_size"), [(96, 10), (10, 96)])
+def test_a_failover_hides_a_step_of_another_size(hidden, next_size):
+    before, after = ExampleLedger(2, 2), ExampleLedger(2, 2)
+    before.add_round(1, report(0), {}, {0, 1})
+    after.restore(before.counts)
+    after.add_round(1, report(2, next_size, previous_batch_size=hidden), {}, {0, 1})
+    assert counted(after) == [ExampleCount(1, 96 + 96 + 10)]
+
+
 @pytest.mark.parametrize("steps_per_update", [1, 3])
 def test_an_update_that_a_failover_hides_precedes_the_loss_of_the_chief(steps_per_update):
     before, after = ExampleLedger(2, 2), ExampleLedger(2, 2)

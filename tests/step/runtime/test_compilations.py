@@ -65,3 +65,15 @@ def test_retraces_get_advice_but_new_models_do_not(is_one_model):
         compilations.record_trace(2.0)
         step(compilations, StepFunction(False, [0 if is_one_model else number]), ())
     assert ("input_signature" in compilations.take_advice(20.0)) == is_one_model
+
+
+@pytest.mark.parametrize(("serves_all_sizes", "seconds"), [(False, 7.5), (True, 0.0)])
+def test_the_first_trace_predicts_the_cost_of_a_new_size(serves_all_sizes, seconds):
+    compilations, function = Compilations(), StepFunction(uses_xla=False)
+    compilations.record_generality(serves_all_sizes)
+    compilations.record_trace(6.0)
+    for duration in (2.0, 0.5):
+        compilations.expect(function, ["shape"])
+        compilations.begin(computes=True)
+        compilations.end(True, duration)
+    assert compilations.new_size_seconds == seconds
