@@ -12,6 +12,7 @@ import json
 import os
 import sys
 import time
+import types
 from pathlib import Path
 
 import numpy as np
@@ -38,6 +39,7 @@ class Program:
     """Variables that are trained, and the place in the program where they are."""
 
     unlike_replay, local_steps, synchronized = "", None, False
+    variables_to_undo = types.SimpleNamespace(accumulations=())
 
     def __init__(self, elements: int) -> None:
         self.outputs = None
