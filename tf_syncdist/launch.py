@@ -142,7 +142,7 @@ flags.DEFINE_integer(
     None,
     "Port of the status page, served on localhost only; 0 disables it. The launcher prints a link "
     "that opens it for your account; other accounts need the job's TF_SYNCDIST_TOKEN. Default: "
-    "TF_SYNCDIST_STATUS_PORT, otherwise disabled.",
+    "TF_SYNCDIST_STATUS_PORT; otherwise a free port with --log_dir or --detach, and else disabled.",
 )
 flags.DEFINE_integer(
     "gpus_per_worker",

@@ -154,6 +154,9 @@ class RepeatingProgram(LayeredProgram):
 
     # `Undoable` and `Accumulation`.
 
+    def has_recurrent_state(self):
+        return False
+
     def snapshot(self):
         return _Snapshot(self)
 

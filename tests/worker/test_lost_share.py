@@ -31,3 +31,22 @@ def test_a_restarted_worker_gets_the_state_of_the_callbacks(tmp_path):
     chief, restarted = (json.loads(file.read_text())["result"] for file in files)
     assert restarted["first_epoch"] > 2
     assert restarted["wait"] == chief["wait"] > restarted["first_epoch"]
+
+
+def test_a_lost_recurrent_state_fails_the_job_and_the_backup_resumes_it_exactly(tmp_path):
+    def train(directory, status):
+        arguments = json.dumps({"directory": str(directory)})
+        script = fork_server().proxy_for(PROGRAMS / "recurrent_restart.py")
+        flags = ["--num_workers=2", "--max_restarts=1", *script, arguments]
+        with Processes(directory, warns=["missing"]) as processes:
+            processes.start("launcher", ["-m", "tf_syncdist.launch", *flags], {})
+            processes.wait(360, {"launcher": status})
+        return processes.text("launcher")
+
+    undisturbed = tmp_path / "undisturbed"
+    undisturbed.mkdir()
+    (undisturbed / "killed").touch()
+    train(undisturbed, 0)
+    assert "its recurrent state is lost" in train(tmp_path, 1)
+    assert "resuming" in train(tmp_path, 0)
+    assert (tmp_path / "worker-0.json").read_text() == (undisturbed / "worker-0.json").read_text()

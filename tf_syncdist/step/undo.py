@@ -92,6 +92,10 @@ class VariablesToUndo:
         ]
         self._early_copies = _copies(self._early)
 
+    def has_recurrent_state(self) -> bool:
+        states = _copies(filter(variables.is_recurrent_state, self._written))
+        return any(variable_adapter.read_copy(copy).numpy().any() for copy in states)
+
     def snapshot(self) -> Snapshot:
         return Snapshot(self._early, list(map(variable_adapter.read_copy, self._early_copies)))
 

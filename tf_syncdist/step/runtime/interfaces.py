@@ -44,6 +44,9 @@ class Undoable(Protocol):
     @property
     def accumulations(self) -> Sequence[Accumulation]: ...
 
+    def has_recurrent_state(self) -> bool:
+        """Returns whether a stateful recurrent layer is in the middle of its sequences."""
+
     def snapshot(self) -> Snapshot:
         """Covers all that the step may write before its last all-reduce, except accumulators."""
 

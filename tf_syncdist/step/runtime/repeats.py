@@ -8,7 +8,7 @@ A step whose batch no other worker can get makes its round wait for absent worke
 """
 
 import threading
-from typing import Any
+from typing import Any, NoReturn
 
 from tf_syncdist.balancing.proportions import Shares, holders, restricted
 from tf_syncdist.cluster import departures
@@ -20,11 +20,11 @@ from tf_syncdist.step.runtime.step_driver import IncompleteRound, StepDriver
 from tf_syncdist.step.runtime.step_machine import Phase, Signal, Step
 from tf_syncdist.transport.session.session import Session
 
-_LOST_GRADIENTS = (
-    "Worker {} cannot rejoin without leaving out examples: the gradients that it had accumulated "
-    "are lost, and the other workers cannot take over its part of this input. Restart the whole "
-    "job; with `BackupAndRestore`, it resumes from the last backup. To skip a lost worker's "
-    "examples instead, pass `min_workers` to the strategy."
+_CANNOT_REJOIN = (
+    "Worker {} cannot rejoin without changing the result: its {} lost, and the other workers "
+    "cannot take over its part of this input. Restart the whole job; with `BackupAndRestore`, it "
+    "resumes from the last backup. To continue inexactly instead, pass `min_workers` to the "
+    "strategy."
 )
 
 
@@ -40,7 +40,7 @@ class Repeats:
         self.passes = passes
         self.awaits_restarts = bool(departures.job_has_restarts())
         self._driver, self._session = driver, session
-        self._training_thread, self._is_computing = 0, False
+        self._training_thread, self._is_computing, self._has_contributed = 0, False, False
         # With gradient accumulation: the batches of the current update by their positions, that
         # update's first step, and the step after the last one that this worker has not computed.
         self._microbatches: dict[int, Batch] = {}
@@ -124,9 +124,7 @@ class Repeats:
         has_share = config.worker in holders(self._session.worker_shares, config.num_workers)
         # A worker whose own input has ended misses steps too, but keeps its gradients.
         if config.waits_for_absent and has_share and step.lag.resume_at > self._update_began:
-            text = _LOST_GRADIENTS.format(config.worker)
-            self._session.abort_job(pb.RaisedError(text=text))
-            raise MissingExamplesError(text)
+            self._fail("accumulated gradients are")
         return False
 
     def begin(self, step: Step, site: StepRecord) -> None:
@@ -134,6 +132,12 @@ class Repeats:
         config, shares = self._session.config, self._session.worker_shares
         if not (config.repeats_rounds or shares) or site.is_undivided or step.is_past_end:
             return
+        if step.contributes and not self._has_contributed:
+            self._has_contributed = True
+            is_restarted = config.waits_for_absent and self._session.wait_started().in_progress
+            # It has restored the state of a peer's rows, which equals its own only after a reset.
+            if is_restarted and site.variables_to_undo.has_recurrent_state():
+                self._fail("recurrent state is")
         accumulations = site.variables_to_undo.accumulations
         can_repeat = step.attempt.batch is not None and len(accumulations) < 2
         snapshot = site.variables_to_undo.snapshot()
@@ -152,6 +156,11 @@ class Repeats:
         self._computes_since = step.number + 1
         if step.computes and step.attempt.batch and step.attempt.snapshot is not None:
             step.attempt.snapshot.restore_metrics()
+
+    def _fail(self, what: str) -> NoReturn:
+        text = _CANNOT_REJOIN.format(self._session.config.worker, what)
+        self._session.abort_job(pb.RaisedError(text=text))
+        raise MissingExamplesError(text)
 
     # The attempts.
 
