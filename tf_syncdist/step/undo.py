@@ -66,7 +66,7 @@ class Accumulation:
             _assign(copy, tf.zeros(copy.shape, copy.dtype))
 
     def _count(self) -> int:
-        return int(variable_adapter.read_copy(variable_adapter.components(self.counter)[0]))
+        return int(_read([self.counter])[0])
 
 
 class VariablesToUndo:
@@ -90,17 +90,17 @@ class VariablesToUndo:
         self._early = [
             v for v in written if id(v) not in written_last and not variables.is_accumulator(v)
         ]
-        self._early_copies = _copies(self._early)
+        self._read_early = variable_adapter.CopyReader(_copies(self._early))
 
     def has_recurrent_state(self) -> bool:
-        states = _copies(filter(variables.is_recurrent_state, self._written))
-        return any(variable_adapter.read_copy(copy).numpy().any() for copy in states)
+        states = _read(filter(variables.is_recurrent_state, self._written))
+        return any(state.numpy().any() for state in states)
 
     def snapshot(self) -> Snapshot:
-        return Snapshot(self._early, list(map(variable_adapter.read_copy, self._early_copies)))
+        return Snapshot(self._early, self._read_early())
 
     def snapshot_of_all(self) -> Snapshot:
-        values = map(variable_adapter.read_copy, _copies(self._written))
+        values = _read(self._written)
         with tf.device("/CPU:0"):
             return Snapshot(self._written, list(map(tf.identity, values)))
 
@@ -127,6 +127,10 @@ def _adds_up_over_passes(variable: tf.Variable) -> bool:
 
 def _copies(of: Iterable[tf.Variable]) -> list[tf.Variable]:
     return [copy for variable in of for copy in variable_adapter.components(variable)]
+
+
+def _read(of: Iterable[tf.Variable]) -> list[tf.Tensor]:
+    return variable_adapter.CopyReader(_copies(of))()
 
 
 def _assign(copy: tf.Variable, value: tf.Tensor) -> None:

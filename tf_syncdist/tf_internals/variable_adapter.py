@@ -6,7 +6,7 @@ from typing import Any
 import keras
 import tensorflow as tf
 
-from tf_syncdist.tf_internals.early_adapter import private
+from tf_syncdist.tf_internals.early_adapter import context, private
 from tf_syncdist.tf_internals.private_names import seam
 
 plain_variable = private("tensorflow.python.ops.resource_variable_ops", "ResourceVariable")
@@ -29,13 +29,33 @@ MirroredVariable = private("tensorflow.python.distribute.values", "MirroredVaria
 # In this scope, Keras records assignments to weights instead of executing them.
 _in_stateless_scope = private("keras.src.backend.common.stateless_scope", "in_stateless_scope")
 
-# The public `tf.raw_ops.ReadVariableOp` takes twice as long, and each step calls it several times.
-_read_variable = private("tensorflow.python.ops.gen_resource_variable_ops", "read_variable_op")
+# Each step reads several variables. The operation that reads them at once has no Python wrapper.
+_execute = private("tensorflow.python.eager.execute", "execute")
 
 
-def read_copy(copy: tf.Variable) -> tf.Tensor:
-    """Returns the value of one device's copy of a variable, without waiting for that device."""
-    return _read_variable(copy.handle, copy.dtype)
+class CopyReader:
+    """Returns the values of some devices' copies of variables, without waiting for a device."""
+
+    def __init__(self, copies: Sequence[tf.Variable]) -> None:
+        self._count = len(copies)
+        places: dict[str, list[int]] = {}
+        for index, copy in enumerate(copies):
+            places.setdefault(copy.handle.device, []).append(index)
+        self._groups = [
+            (
+                indices,
+                [copies[i].handle for i in indices],
+                ("N", len(indices), "dtypes", [copies[i].dtype.as_datatype_enum for i in indices]),
+            )
+            for indices in places.values()
+        ]
+
+    def __call__(self) -> list[tf.Tensor]:
+        values: dict[int, tf.Tensor] = {}
+        for indices, handles, attributes in self._groups:
+            read = _execute(b"_ReadVariablesOp", len(handles), handles, attributes, context())
+            values.update(zip(indices, read, strict=True))
+        return [values[index] for index in range(self._count)]
 
 
 def variables_used_in(graph: tf.Graph) -> list[tf.Variable]:

@@ -86,8 +86,8 @@ class LastStep:
         if self._noted is None and controller.step.site is not None:
             self._choose_variables(self._worker)
         if can_undo and self._is_small and controller.step.previous is None:
-            copies = (variable_adapter.components(v)[0] for v in self._noted or ())
-            values = list(map(variable_adapter.read_copy, copies))
+            copies = [variable_adapter.components(v)[0] for v in self._noted or ()]
+            values = variable_adapter.CopyReader(copies)()
         if (position := controller.state.position) is not None:
             self._start = _StepStart(controller.run, position, before, after, can_undo, values)
 

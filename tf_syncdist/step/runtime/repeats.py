@@ -58,7 +58,8 @@ class Repeats:
         try:
             result = self._until_complete(batch)
         finally:
-            self._change(batch=None)
+            if self._driver.step.attempt.batch is not None:
+                self._change(batch=None)
         if self._driver.step.has_incomplete_previous:
             self._driver.up_to_date()
         return result
