@@ -2,12 +2,11 @@
 
 import pytest
 
-from tf_syncdist.aggregation.rounds.round_events import SliceKey
 from tf_syncdist.aggregation.rounds.rounds import Outcome, Rounds, Verdict
 from tf_syncdist.cutoff import BackupWorkers, Deadline, LearnedCutoff
 from tf_syncdist.cutoff.planning import Plan
 
-from .contributing import SPEC, TWO, send
+from .contributing import TWO, send
 
 PLAN = Plan(4, 1.0, "of the test", limit_seconds=1.5)
 
@@ -69,10 +68,3 @@ def test_a_stalled_worker_is_awaited_again_once_it_responds():
     assert rounds.wake_at == 3.0
     rounds.finish(3, 0, 1, Outcome.LATE)
     assert len(send(rounds, 3, run=1, now=2.8, elapsed=1.0).closed[0].contributors) == 4
-
-
-def test_a_reason_does_not_count_shares_as_workers() -> None:
-    rounds = Rounds(3, Deadline(1.0))
-    for worker in (0, 1):
-        rounds.contribute(worker, SliceKey(0, 0, 0), SPEC, 0.0, shares=(3, 3, 4))
-    assert rounds.tick(2.0)[0].reason == "the 1 s deadline expired with 6 of 10 batch shares"

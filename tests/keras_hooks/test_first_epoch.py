@@ -22,7 +22,7 @@ def test_later_fits_begin_as_they_are_told(begin: int | None, expected: list[int
             begin_fit=lambda *_, first=first: first,
             after_epoch_begin=seen.append,
             after_batch_begin=lambda *_: None,
-            after_batch=lambda batch: None,
+            after_batch=lambda *_: None,
             after_epoch_end=lambda *_: None,
         )
         stopping = LocalDecisions()

@@ -47,7 +47,8 @@ def test_pauses_are_random_only_if_they_hit_several_workers(workers, expected):
 @pytest.mark.parametrize(
     ("job", "speeds", "advice"),
     [
-        ((), 1, r"cutoff=\S+LearnedCutoff\(\) would make steps about 1.6"),
+        ((), 1, r'worker_shares="auto", cutoff=\S+ would make steps about 1.2 .*with all data'),
+        ((Trait.OWN_LOOP,), 1, r"cutoff=\S+LearnedCutoff\(\) would make steps about 1.6"),
         ((Trait.AUTO_SHARES,), 1, r"cutoff=\S+ would"),
         ((Trait.LISTED_SHARES,), 1, r'worker_shares="auto", cutoff=\S+ would'),
         ((), [1, 1, 1, 1.3], r'worker_shares="auto", cutoff=\S+ would'),
@@ -87,7 +88,7 @@ def test_backup_workers_are_advised_where_the_learned_cutoff_gains_too_little():
     compute = np.full((18, 3), 0.35)
     for step in range(0, 18, 3):
         compute[step, step // 3 % 3] += 1.4
-    verdict = judge(MeasuredUpdates(compute, 0 * compute, 0.0), frozenset())
+    verdict = judge(MeasuredUpdates(compute, 0 * compute, 0.0), frozenset({Trait.OWN_LOOP}))
     assert verdict.lines[-1].startswith("backup_workers=1 would make steps about")
 
 

@@ -89,7 +89,7 @@ GOOD = messages.encode(HEADERS[2], b"abc")
         (GOOD + b"\0", "Expected a frame"),
         (struct.pack("<IQ", 2**32 - 1, 2**64 - 1), "Expected a frame"),
         (frame_of(b""), "without one"),
-        (frame_of(b"\xa2\x06\x00"), "without one"),
+        (frame_of(b"\xc2\x3e\x00"), "without one"),
         (frame_of(HEADERS[2].SerializeToString()[:-1]), "Expected a ToAggregator message"),
         (frame_of(b"\x0a\x03\x2a\x01\xff"), "Received: 5 bytes"),  # A cutoff that is no UTF-8.
         (frame_of(bytes(5 * 2**20)), "besides the payload"),

@@ -5,9 +5,9 @@ from typing import NamedTuple
 
 import numpy as np
 
+from tf_syncdist.balancing import pause_limit
 from tf_syncdist.balancing.proportions import Shares, by_speed
 from tf_syncdist.cutoff import BackupWorkers, LearnedCutoff
-from tf_syncdist.cutoff.policies import pause_limit
 from tf_syncdist.observability.diagnosis import MeasuredUpdates, diagnose_workers
 from tf_syncdist.observability.option_advice import Problem, advise
 from tf_syncdist.option_table import Trait, Traits, traits_named
@@ -160,7 +160,7 @@ def lossless_cutoff_gain(updates: MeasuredUpdates) -> float | None:
 
 def _about_random_delays(updates: MeasuredUpdates, job: Traits) -> str:
     in_the_way = job & {Trait.WHOLE_BATCHES, Trait.LISTED_SHARES}
-    if Trait.CUTOFF in job or not (change := advise(Problem.RANDOM_DELAYS, job - in_the_way)):
+    if job & _CUTOFFS or not (change := advise(Problem.RANDOM_DELAYS, job - in_the_way)):
         return ""
     option = "cutoff=tf_syncdist.cutoff.LearnedCutoff()"
     if Trait.CUTOFF_WITH_SHARES in change.add:

@@ -88,7 +88,8 @@ class Delivery(JobPart):
         """Checks that workers have divided the batch alike, or its parts would overlap."""
         slot, count = self._slots.get(key), self._hello.num_workers
         is_valid = not shares or (len(shares) == count and any(shares))
-        if not is_valid or (slot is not None and slot.worker_shares != shares):
+        differs = slot is not None and slot.worker_shares != shares
+        if not is_valid or (differs and not self._rounds.may_disagree):
             raise RoundError(
                 f"Expected the same {count} shares of the batch from all workers in step "
                 f"{key.run}. Received: {shares[:count]} from worker {worker}. Restart that worker."

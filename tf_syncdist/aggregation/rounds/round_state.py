@@ -10,12 +10,12 @@ from tf_syncdist.aggregation.rounds.example_ledger import ExampleLedger
 from tf_syncdist.aggregation.rounds.round_events import SliceKey, SliceSpec, WorkerCounts
 from tf_syncdist.aggregation.rounds.round_timer import RoundTimer
 from tf_syncdist.aggregation.rounds.worker_times import WorkerTimes
+from tf_syncdist.balancing.pause_limit import PauseLimit
 from tf_syncdist.balancing.proportions import holders
 from tf_syncdist.control.quorum import Quorum
 from tf_syncdist.control.roster import Roster
 from tf_syncdist.cutoff import FullSync, SliceView
 from tf_syncdist.cutoff.planning import CutoffPolicy, Decision, Plan
-from tf_syncdist.cutoff.policies.pause_limit import PauseLimit
 from tf_syncdist.cutoff.policies.registry import is_fixed
 from tf_syncdist.propagation.slices import ITEM_BYTES
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
@@ -41,6 +41,7 @@ class SliceState:
         sparse_bytes: The size of the result, if it is known and holds only some rows.
         shares: The workers' shares of the batch, if they differ. A repeated round has new ones.
         on_absence: What to do if a worker with a share is missing.
+        misfits: The workers that have used other shares, and so count as missing.
     """
 
     spec: SliceSpec
@@ -56,6 +57,7 @@ class SliceState:
     sparse_bytes: int | None = None
     shares: tuple[int, ...] = ()
     on_absence: pb.Absence = pb.SKIP
+    misfits: frozenset[int] = frozenset()
 
     @property
     def nbytes(self) -> int:
@@ -145,6 +147,8 @@ class RoundState:
         exchanges: How many exchanges each run had that is over and kept.
         without_input: From which run on a worker has no input, as far as one has said so.
         finished: The workers whose scripts have ended the job. No slice waits for them.
+        may_disagree: Whether a worker has reconnected, and so may have seen other attempts at a
+            step. Until then, other shares or another number of all-reduces prove another program.
         awaits_absent: Whether the latest closed slice would have waited for an absent worker.
         plan: The plan for the round in progress, if there is one.
         wake_at: When to call `tick` if nothing arrives before, in seconds.
@@ -182,8 +186,8 @@ class RoundState:
         self.steps_ahead = steps_ahead
         self.follows = follows
         self._is_timed = is_timed
-        # The coordinator invalidates such a worker's steps, so it can still detect other programs.
-        self._has_varying_counts = elastic or (repeats and follows)
+        self._repeats, self.may_disagree = repeats, False
+        self._always_varies = elastic or (repeats and follows)
         # The last run that was over when a worker wanted one more exchange in it.
         self._too_short: int | None = None
         self.stalled: set[int] = set()
@@ -226,6 +230,10 @@ class RoundState:
     def furthest(self) -> int:
         """The run that the worker is in that is furthest."""
         return max(self._positions)
+
+    @property
+    def _has_varying_counts(self) -> bool:
+        return self._always_varies or self.may_disagree
 
     @property
     def has_ended_early(self) -> bool:
@@ -287,7 +295,7 @@ class RoundState:
     def expected(self, key: SliceKey) -> frozenset[int]:
         """Returns the workers from which values for a slice may come, or have come."""
         state = self._find(key)
-        return self.to_come(key.run) - (state.withheld if state is not None else set())
+        return self.to_come(key.run) - (state.withheld | state.misfits if state else set())
 
     def lacks(self, worker: int, key: SliceKey) -> bool:
         """Returns whether a slice is open and does not have the values of a present worker."""

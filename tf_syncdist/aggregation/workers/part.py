@@ -12,10 +12,10 @@ from tf_syncdist.aggregation.workers.job_lock import JobLock
 from tf_syncdist.aggregation.workers.member import Member
 from tf_syncdist.aggregation.workers.outbox import Streams
 from tf_syncdist.aggregation.workers.rejections import invalid, raise_if
+from tf_syncdist.balancing.pause_limit import PauseLimit
 from tf_syncdist.control.admission import check_hello
 from tf_syncdist.control.quorum import Quorum
 from tf_syncdist.control.shard_config import ShardConfig
-from tf_syncdist.cutoff.policies.pause_limit import PauseLimit
 from tf_syncdist.cutoff.policies.registry import deserialize, is_fixed, waits_for_all
 from tf_syncdist.mixing import center_policies
 from tf_syncdist.observability.lines import unfailing

@@ -53,7 +53,7 @@ class Deadline(CutoffPolicy):
 
     def decide(self, view: SliceView) -> Decision:
         """Closes a slice once all workers contribute, or `min_fraction` after the deadline."""
-        there = f"{view.contributions} of {view.num_workers} {view.unit}"
+        there = f"{view.contributions} of {view.num_workers} workers"
         if view.contributions >= max(1, view.possible):
             return Decision(True, None, f"all available workers have contributed: {there}")
         due = view.opened_at + self.seconds

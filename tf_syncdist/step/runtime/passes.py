@@ -9,7 +9,7 @@ shares. That needs all workers.
 
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any
+from typing import Any, NoReturn
 
 from tf_syncdist.errors import MissingExamplesError
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
@@ -17,13 +17,6 @@ from tf_syncdist.step.runtime.interfaces import Snapshot, StepRecord
 from tf_syncdist.step.runtime.step_driver import StepDriver
 from tf_syncdist.step.runtime.step_exchanges import Refusal, StepExchanges
 from tf_syncdist.step.runtime.step_machine import Computed, Phase
-
-NO_REMEDY = (
-    "A part of the batch that includes another worker's examples does not fit into memory, and "
-    "this step can neither compute it in several passes nor be repeated. Run the job again with "
-    "all workers; with `BackupAndRestore`, it resumes from the last backup. To survive the loss of "
-    "a worker, use a smaller batch size."
-)
 
 
 class Passes:
@@ -83,7 +76,7 @@ class Passes:
         """Makes the round incomplete. `take_pass` executes the graph on examples that fit."""
         driver, attempt = self._driver, self._driver.step.attempt
         if attempt.batch is None or (attempt.continues and attempt.on_absence != pb.REPEAT):
-            raise MissingExamplesError(NO_REMEDY)
+            self.give_up()
         done = driver.step.sums.all_reduces - attempt.first_all_reduce
         self._exchanges.refusal = refusal = Refusal(done if attempt.continues else 0)
         try:
@@ -92,8 +85,16 @@ class Passes:
             self._exchanges.refusal = None
         step = driver.step
         if step.contributes and not (refusal.is_sent or step.is_ahead):
-            raise MissingExamplesError(NO_REMEDY)
+            self.give_up()
         return result
+
+    def give_up(self) -> NoReturn:
+        raise MissingExamplesError(
+            "A part of the batch that includes another worker's examples does not fit into memory, "
+            "and this step can neither compute it in several passes nor be repeated. Run the job "
+            "again with all workers; with `BackupAndRestore`, it resumes from the last backup. To "
+            "survive the loss of a worker, use a smaller batch size."
+        )
 
     def take(self, passes: Sequence[Callable[[], Any]], share: float) -> Any:
         """Executes the passes, whose shares add up to `share`; returns the last one's result."""

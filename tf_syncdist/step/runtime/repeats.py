@@ -148,7 +148,8 @@ class Repeats:
         on_absence = pb.WAIT if config.waits_for_absent else pb.SKIP
         if can_repeat and config.repeats_rounds and not step.attempt.has_usual_shares:
             on_absence = pb.REPEAT
-        self._change(on_absence=on_absence, shares=shares, snapshot=snapshot)
+        first_shares = step.attempt.shares if step.attempt.is_repeat else shares
+        self._change(on_absence=on_absence, shares=first_shares, snapshot=snapshot)
 
     def end(self, step: Step) -> None:
         """Keeps a step out of this worker's metrics if another worker has computed its examples."""

@@ -79,7 +79,7 @@ class Attempt(NamedTuple):
 
     batch: Batch | None = None  # Set if the workers can divide the batch in another way.
     on_absence: pb.Absence = pb.SKIP
-    shares: Shares = ()
+    shares: Shares = ()  # Those of the first attempt.
     snapshot: Snapshot | None = None
     first_all_reduce: int = 0
     is_repeat: bool = False  # Whether an earlier attempt has had an incomplete result.

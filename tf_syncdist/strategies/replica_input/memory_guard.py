@@ -11,8 +11,6 @@ import tensorflow as tf
 from tf_syncdist.balancing.proportions import Shares, fractions
 from tf_syncdist.data.batches import rows
 from tf_syncdist.data.batches.rows import Part
-from tf_syncdist.errors import MissingExamplesError
-from tf_syncdist.step.runtime.passes import NO_REMEDY
 from tf_syncdist.tf_internals import variable_adapter
 from tf_syncdist.worker.membership import say
 from tf_syncdist.worker.worker import Worker
@@ -91,7 +89,7 @@ class MemoryGuard:
         if not passes.retry(number):
             if not is_certain:
                 raise error
-            raise MissingExamplesError(NO_REMEDY) from error
+            passes.give_up()
         smaller = [(each, fraction) for each, fraction in self._worked.items() if each < size]
         self._failed_size = size
         self._safe_size, self.max_fraction = max([(usual_size, self._usual_fraction), *smaller])

@@ -6,9 +6,9 @@ import numpy as np
 import pytest
 
 from tf_syncdist.aggregation.rounds.rounds import Rounds, SliceKey
+from tf_syncdist.balancing import pause_limit
+from tf_syncdist.balancing.pause_limit import PauseLimit
 from tf_syncdist.cutoff import FullSync
-from tf_syncdist.cutoff.policies import pause_limit
-from tf_syncdist.cutoff.policies.pause_limit import PauseLimit
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
 from ..aggregation.contributing import SPEC
