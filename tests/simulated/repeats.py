@@ -235,6 +235,9 @@ def with_faults(seed):
     if waits:
         # The job would wait for that host until its timeout.
         faults = tuple(kind for kind in faults if kind not in ("lose_host", "jump_clock"))
+    if program_type is _SmallMemoryProgram:
+        # docs/guarantees.md lists this limit: a step cannot wait for a worker that has left it.
+        faults = tuple(kind for kind in faults if kind not in ("cut_host", "cut_link", "split"))
     settings = Settings(
         faults,
         count=4,

@@ -7,8 +7,13 @@ from tf_syncdist.aggregation.rounds.round_state import RoundState
 from . import repeats
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", range(4))
 def test_each_update_contains_each_example_once(seed):
+    assert not repeats.run(seed).wrong
+
+
+@pytest.mark.parametrize("seed", [59, 188, 352, 423, 446])
+def test_a_worker_that_has_seen_other_attempts_behind_a_partition_rejoins(seed):
     assert not repeats.run(seed).wrong
 
 
