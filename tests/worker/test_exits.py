@@ -43,8 +43,7 @@ def test_a_late_error_fails_the_job_although_the_chief_saves(tmp_path):
     assert "not restarting worker 1: a restart would skip its `sys.exit`" in log, log
     status = status_of(tmp_path)
     assert saved == ["final.keras"] and status.returncode == 1
-    assert "step 12, and left out 20 % of all examples (" in status.stdout
-    assert " absent). Saved: final.keras" in status.stdout
+    assert "exit code 7. Saved: final.keras" in status.stdout and "left out" not in status.stdout
 
 
 def test_an_error_in_a_callback_of_the_chief_fails_the_job_at_once(tmp_path):
@@ -79,7 +78,7 @@ def test_a_clean_exit_ends_the_job_but_a_model_with_nan_is_no_success(tmp_path):
     [
         ("after fit", "sys.exit('no data')", "has ended training with `sys.exit`"),
         ("loop step 2", "sys.exit('no data')", "has ended training with `sys.exit`"),
-        (12, "raise OSError('bad record')", "has failed"),
+        (12, "sys.exit(1)", "has ended training with `sys.exit`"),
     ],
 )
 def test_without_the_launcher_worker_0_has_the_jobs_status(tmp_path, place, statement, cause):

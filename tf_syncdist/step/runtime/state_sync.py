@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from tf_syncdist.errors import MissingExamplesError
 from tf_syncdist.propagation.variable_matching import Spec
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.step.runtime.hook_position import Hook, HookPosition
@@ -376,6 +377,12 @@ class StateSync:
             has_hooks = self._position is not None and self._position.step != blocked.number
             if has_hooks or self._steps.step.is_running:
                 return
+        if blocked.attempt.interrupted is not None and blocked.attempt.interrupted.applied:
+            raise MissingExamplesError(
+                "A worker cannot rejoin, because the step that waits for it has already updated "
+                "some layers, and the other workers lack the memory for its examples. Restart the "
+                "whole job; with `BackupAndRestore`, it resumes from the last backup."
+            )
         values = self._store.read_before(blocked.attempt.snapshot)
         self._send(self._read(self._store)._replace(values=values), blocked.number)
 
