@@ -82,7 +82,7 @@ def test_only_the_same_code_rejoins(tmp_path, project, strategy, victim):
         job.wait(500, {f"worker {victim}": -9, "labels.py": 1, "train.py": 1})
 
 
-def test_a_refused_worker_idles_under_a_scheduler_and_fails_the_job(tmp_path, project):
+def test_a_refused_worker_idles_under_a_scheduler_while_the_other_takes_its_examples(tmp_path, project):
     script = project / "train.py"
     with worker_slots.reserved(2), free_cluster(2) as cluster, Processes(tmp_path) as job:
 
@@ -100,7 +100,7 @@ def test_a_refused_worker_idles_under_a_scheduler_and_fails_the_job(tmp_path, pr
         job.wait_for("worker 0", "epoch ended", count=job.text("worker 0").count("epoch ended") + 8)
         assert refused.poll() is None
         (tmp_path / "stop").touch()
-        job.wait(200, {"worker 0": JOB_FAILED_STATUS, "worker 1": -9, "refused": 1})
+        job.wait(200, {"worker 1": -9, "refused": 1})
 
 
 def test_a_refused_worker_0_fails_the_scheduled_job_after_its_report(tmp_path, project):
@@ -134,8 +134,8 @@ def test_a_refused_worker_0_keeps_the_only_aggregator_running(tmp_path, project)
         job.wait_for("job", re.escape(f"Edited since the job started: {script}."))
         job.wait_for("job", "epoch ended", count=job.text("job").count("epoch ended") + 8)
         (tmp_path / "stop").touch()
-        job.wait(500, {"job": 1})
-    assert job.text("job").count("restarting it") == 1
+        job.wait(500, {})
+    assert job.text("job").count("restarting it") == 1 and "left out" not in job.text("job")
     assert "worker 1 is now the chief" in job.text("job") and "no chief" not in job.text("job")
 
 
