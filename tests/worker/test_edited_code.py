@@ -82,7 +82,7 @@ def test_only_the_same_code_rejoins(tmp_path, project, strategy, victim):
         job.wait(500, {f"worker {victim}": -9, "labels.py": 1, "train.py": 1})
 
 
-def test_a_refused_worker_idles_under_a_scheduler_while_the_other_takes_its_examples(tmp_path, project):
+def test_a_refused_worker_idles_under_a_scheduler_until_the_job_ends(tmp_path, project):
     script = project / "train.py"
     with worker_slots.reserved(2), free_cluster(2) as cluster, Processes(tmp_path) as job:
 

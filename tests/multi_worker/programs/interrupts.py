@@ -87,7 +87,8 @@ def until_gone(victim: int, seconds: float = 90.0) -> None:
 if arguments.get("connect"):
     # Nobody serves at the address.
     signal_me(1)
-strategy = tf_syncdist.SyncReplicasStrategy(**task.PATIENCE)
+# The custom loop continues without its victim.
+strategy = tf_syncdist.SyncReplicasStrategy(**task.PATIENCE, min_workers=1)
 if "wait_less" in arguments:
     task.wait_less(strategy, arguments["wait_less"])
 worker = strategy.worker_index

@@ -1,6 +1,7 @@
 """`python imitate.py SYSTEM PROGRAM ...` runs a script or module without what that system lacks."""
 
 import importlib
+import os
 import platform
 import re
 import runpy
@@ -35,6 +36,8 @@ def _hide_linux_files(event: str, arguments: tuple) -> None:
 _, system, *sys.argv = sys.argv
 is_script = sys.argv[0].endswith(".py")
 _remove(_LINUX_ONLY)
+# Python defines it so where it lacks `sched_getaffinity`.
+os.process_cpu_count = os.cpu_count
 if is_script:
     import keras  # noqa: F401 - TensorFlow's Linux build must find its own libraries.
 if system == "Windows":
