@@ -114,8 +114,8 @@ def test_a_worker_that_only_replays_is_described_by_its_step_time():
 @pytest.mark.parametrize(
     ("cause", "text", "option"),
     [
-        ("slow", "one machine is slow: worker 1", "worker_shares"),
-        ("random", "the delays are random", "(?:cutoff|backup_workers)"),
+        ("slow", "one machine is slow: worker 1", r"worker_shares=\[.*\]"),
+        ("random", "the delays are random", r'worker_shares="auto", cutoff=\S+'),
     ],
 )
 def test_following_the_advice_gives_the_predicted_gain(cause, text, option, tmp_path):
@@ -126,7 +126,7 @@ def test_following_the_advice_gives_the_predicted_gain(cause, text, option, tmp_
         return min(job.each("end")) - min(job.each("start")), job.logs["worker 0"]
 
     before, log = run()
-    advice = re.search(rf"^({option}=(?:\[.*\]|\S+)).* about ([\d.]+) times as fast", log, re.M)
+    advice = re.search(rf"^({option}).* about ([\d.]+) times as fast", log, re.M)
     assert advice and text in log, log
     if cause == "slow":
         assert log.count("tf_syncdist: waiting for the slowest worker takes") == 1, log

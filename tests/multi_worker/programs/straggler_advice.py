@@ -21,8 +21,8 @@ def pace(values):
     if task.ARGUMENTS["cause"] == "slow":
         time.sleep(len(values) * (0.09 if index == 1 else 0.03))
     else:
-        pauses = len(ends) % 9 == 3 * index + 1
-        time.sleep(len(values) * 0.025 + 1.4 * pauses)
+        pauses = len(ends) > 3 and len(ends) % 12 == 4 * index + 1
+        time.sleep(len(values) * 0.025 + 4.0 * pauses)
     return values
 
 
@@ -37,6 +37,6 @@ with strategy.scope():
 clock = keras.callbacks.LambdaCallback(
     on_train_batch_end=lambda batch, logs: ends.append(time.monotonic())
 )
-x = np.ones((42 * 19, 2), "float32")
+x = np.ones((42 * 25, 2), "float32")
 model.fit(x, x[:, :1], batch_size=42, verbose=0, callbacks=[clock])
 task.write(index, {"start": ends[0], "end": ends[-1]})
