@@ -15,7 +15,7 @@ COUNT, BATCH = 60, 4
 PASS = COUNT // BATCH
 
 
-def run(folder, cases, workers=2, status=0, **arguments):
+def run(folder, cases, workers=2, **arguments):
     """Returns the log, and for each case the job's batches and those of one process."""
     launch = [
         "-m",
@@ -27,7 +27,7 @@ def run(folder, cases, workers=2, status=0, **arguments):
     with worker_slots.reserved(workers), Processes(folder, warns=["missing"]) as job:
         program = fork_server().proxy_for(PROGRAMS / "input_positions.py")
         job.start("job", [*launch, *program, flags], {"TF_SYNCDIST_ACCEPT_BACKUPS": "1"})
-        job.wait(800, {"job": status})
+        job.wait(800, {})
     return job.text("job"), json.loads((folder / "batches.json").read_text())
 
 
@@ -71,16 +71,14 @@ def test_a_restarted_worker_catches_up_although_input_limits_the_job(tmp_path, c
     log, results = run(tmp_path, cases, options=options | {"min_workers": 1})
     assert log.count("continuing with 1 of 2 workers") >= len(cases)
     for case, (batches, expected) in results.items():
-        assert batches[-30:] == expected[-30:], case
-        assert all(set(own) <= set(all_) for own, all_ in zip(batches, expected, strict=True)), case
+        assert batches == expected, case
     assert "pass of its own" not in log
 
 
 def test_a_restarted_worker_reads_the_jobs_data_in_its_order_or_is_refused(tmp_path):
     cases = ["threads", "files"]
     short = ["short_threads", "short_shuffled"]
-    # The job lacks the examples of the refused worker.
-    log, results = run(tmp_path, [*cases, *short, "counter"], status=1, options={"min_workers": 1})
+    log, results = run(tmp_path, [*cases, *short, "counter"], options={"min_workers": 1})
     # A pass has an epoch of ten steps and one of five.
     threads, shuffled = (last_pass(results[case][0]) for case in short)
     assert is_pass(threads) and len(set(sum(shuffled[:10], []))) == 10 * BATCH
