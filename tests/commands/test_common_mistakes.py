@@ -38,9 +38,14 @@ MISTAKES = {
     ),
     "no batches": (DATASET.format(".batch(128, drop_remainder=True)"), "no batches", FIT_LINE),
 }
+# An error in the trace, in one worker's graph, and in the input.
+ONE_OF_EACH_PLACE = ("bug in the loss", "label of one worker", "bug in a generator")
 
 
-@pytest.mark.parametrize("name", MISTAKES)
+@pytest.mark.parametrize(
+    "name",
+    [n if n in ONE_OF_EACH_PLACE else pytest.param(n, marks=pytest.mark.release) for n in MISTAKES],
+)
 def test_the_last_lines_name_the_cause(tmp_path, name):
     mistake, cause, line = MISTAKES[name]
     status, output = run(tmp_path, SCRIPT.format(mistake=mistake))

@@ -58,6 +58,7 @@ def test_leftovers_of_a_conversion(tmp_path):
     assert (tmp_path / "old.keras").read_text() == "old"
 
 
+@pytest.mark.release
 def test_verify_compares_at_the_settings_of_the_job(tmp_path):
     status, output = run(tmp_path, (PROGRAMS / "cluster_aware.py").read_text(), "verify")
     assert status == 1
@@ -65,6 +66,7 @@ def test_verify_compares_at_the_settings_of_the_job(tmp_path):
     assert "batches of 16, 16, 16" in output
 
 
+@pytest.mark.release
 def test_verify_compares_a_model_for_one_workers_batch(tmp_path):
     script = MIRRORED.replace("32 * strategy.num_replicas_in_sync", "32").replace(
         "keras.Input((8,))",

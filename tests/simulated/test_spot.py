@@ -10,6 +10,7 @@ from .spot import replay
 MACHINES, HOURS, SPEEDUP = 8, 8.0, 120.0
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("seed", "has_notice"), [(0, True), (1, False)])
 def test_a_job_uses_the_time_of_machines_that_come_and_go(seed: int, has_notice: bool) -> None:
     dice = random.Random(seed)
