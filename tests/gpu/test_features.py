@@ -60,6 +60,7 @@ def test_validation_falls_back_if_xla_cannot_compile_it(jobs: Jobs) -> None:
     assert jobs[SYNC].common(SYNC, "through_python", "xla_in_fit") == 32
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", STRATEGIES)
 def test_a_killed_worker_rejoins(tmp_path: Path, strategy: str) -> None:

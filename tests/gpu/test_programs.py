@@ -30,10 +30,9 @@ def run_module(directory: Path, *arguments: str) -> str:
         return processes.text("command")
 
 
+@pytest.mark.release
 @pytest.mark.slow("examples")
-@pytest.mark.parametrize(
-    "script", [pytest.param("train_mnist.py", marks=pytest.mark.release), "custom_loop.py"]
-)
+@pytest.mark.parametrize("script", ["train_mnist.py", "custom_loop.py"])
 def test_an_example_learns(tmp_path: Path, script: str) -> None:
     flags = [f"--summary_dir={tmp_path}", "--epochs=6"]
     job = run_job(EXAMPLES / script, tmp_path, **on_gpus(2, 2) | {"arguments": flags})
@@ -56,6 +55,7 @@ def test_the_recommender_learns(tmp_path: Path) -> None:
     assert "not compiled by XLA" not in output
 
 
+@pytest.mark.release
 @pytest.mark.slow("verify")
 def test_verify_finds_the_quickstart_equal_to_plain_keras(tmp_path: Path) -> None:
     run_module(tmp_path, "tf_syncdist.verify", str(EXAMPLES / "quickstart.py"))
