@@ -46,7 +46,7 @@ class MemoryGuard:
         """Calls `step` with this worker's part of a batch, or with each piece of that part."""
         if not isinstance(part, Part):
             return step(part)
-        extent = variable_adapter.select_replica(0, part.extent).shape[0]
+        extent = getattr(part.extent, "values", [part.extent])[0].shape[0]
         self.batch_size = max(self.batch_size, extent)
         controller = self._worker.controller
         fraction = self._fraction(self._worker.session.worker_shares)

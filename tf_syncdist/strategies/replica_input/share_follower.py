@@ -42,7 +42,9 @@ class ShareFollower:
         if (shares := self._controller.repeats.shares_of_update) is None:
             shares = self._scheduled
         self._session.use_shares(shares)
-        return shares if self._may_compute(step) else None
+        # The pipeline has prepared that part anyway.
+        is_prepared = shares == self._initial and not self._follows_speeds
+        return shares if is_prepared or self._may_compute(step) else None
 
     def expected(self) -> Shares | None:
         step = self._controller.run + _LOOK_AHEAD
