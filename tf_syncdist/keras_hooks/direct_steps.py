@@ -91,17 +91,29 @@ def _eagerly(hooks: FitHooks, train_function: Callable, count: int, iterator: An
 
 def _trace_for_all_sizes(hooks: FitHooks, step: Any, keys: TraceKeys, first: Any) -> None:
     """Traces `step` with an unknown batch size, and uses that for all batches if it is exact."""
-    is_dense = _shapes_of(tf.nest.flatten(variable_adapter.select_replica(0, first))) is not None
     is_global = hooks.is_elastic or hooks.tracer.replicas_in_update == 1
     is_single_part = isinstance(first, Part) and isinstance(first.share, tf.Tensor)
     is_worth_trying = keys.has_only_stock_code or (hooks.changes_shares and is_single_part)
-    if not (is_dense and (is_global or is_single_part) and is_worth_trying):
+    if not (_is_dense(first) and (is_global or is_single_part) and is_worth_trying):
         return
     attempt = GeneralTrace(first.batch if isinstance(first, Part) else first)
     # A step that needs a static size can raise anything. The static trace reports other errors.
     with contextlib.suppress(Exception), overriding.changed(hooks, {"general_trace": attempt}):
         step.get_concrete_function(keys.general_spec(first))
         keys.record_general_trace()
+
+
+def _trace_as_in_a_loop(step: Any, keys: TraceKeys, first: Any) -> None:
+    """With `steps_per_execution`, one process never sees the size of a batch that may be short."""
+    keys.hide_sizes()
+    if _is_dense(first):
+        # The step's first call reports the same error, with its usual context.
+        with contextlib.suppress(Exception):
+            step.get_concrete_function(keys.general_spec(first))
+
+
+def _is_dense(element: Any) -> bool:
+    return _shapes_of(tf.nest.flatten(variable_adapter.select_replica(0, element))) is not None
 
 
 def _with_direct_calls(
@@ -151,7 +163,9 @@ def _with_direct_calls(
 
     def train_on(batch: Any, iterator: FitIterator) -> Any:
         if keys and keys.first_size is None and not step.experimental_get_tracing_count():
-            if hooks.changes_shares or not iterator.has_static_size:
+            if steps_per_execution > 1 and not iterator.has_static_size:
+                _trace_as_in_a_loop(step, keys, batch)
+            elif hooks.changes_shares or not iterator.has_static_size:
                 _trace_for_all_sizes(hooks, step, keys, batch)
             if hooks.worker.has_rounds:
                 compilations = hooks.worker.controller.measurements.compilations

@@ -43,7 +43,8 @@ class TraceKeys:
             if the step has custom code.
 
     Attributes:
-        first_size: The size of the first global batch; `None` before that batch.
+        first_size: The size of the first global batch; `None` before that batch, and 0 if one
+            process has no trace for that size.
         has_general_trace: Whether the trace with an unknown batch size serves all batches.
             Otherwise, as in one process, the size is static for batches of the first size.
     """
@@ -70,6 +71,10 @@ class TraceKeys:
         # The settings of custom code are unknown, so they never compare equal.
         self._traced_values = settings if settings is not None else [object()]
         self.has_general_trace = True
+
+    def hide_sizes(self) -> None:
+        """Gives all batches one trace with an unknown size, as Keras' loop over steps does."""
+        self.has_general_trace, self.first_size = True, 0
 
     def for_element(self, element: Any) -> Any:
         """Returns an element of the input of `fit` with its key, if it needs one."""
@@ -124,7 +129,8 @@ class TraceKeys:
 
     def general_spec(self, first: Any) -> rows.KeyedBatch:
         """Returns the argument of the trace for all sizes, given the first element of the input."""
-        batch, self.first_size = _with_global_size(first)
+        batch, size = _with_global_size(first)
+        self.first_size = size if self.first_size is None else self.first_size
         return rows.KeyedBatch(tf.nest.map_structure(_any_rows, batch), None, self.first_size)
 
 

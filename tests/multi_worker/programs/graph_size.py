@@ -23,7 +23,8 @@ def shares_at(_, step):
     return shares
 
 
-mock.patch.object(ShareFollower, "_at", shares_at).start()
+if task.ARGUMENTS.get("options", {}).get("worker_shares"):
+    mock.patch.object(ShareFollower, "_at", shares_at).start()
 strategy = task.sync_replicas(**task.ARGUMENTS.get("options", {}), bucket_bytes=None)
 
 LAST_LAYERS = {
