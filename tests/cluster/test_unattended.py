@@ -178,6 +178,11 @@ def test_a_detached_launch_reports_that_it_cannot_start(run: Run) -> None:
     assert "the job was not started" in run("status", status=1)
 
 
+def test_a_job_of_several_workers_has_the_page_from_which_status_reads(run: Run) -> None:
+    run("launch", "--detach", "--num_workers=2", "script.py")
+    assert "dashboard: http://127.0.0.1:" in run("status")
+
+
 def test_stop_does_not_signal_a_process_that_has_the_old_id(run: Run) -> None:
     run(*DETACH)
     path = Path(DEFAULT_DIRECTORY, RECORD_NAME)

@@ -60,7 +60,7 @@ def launch(command: Sequence[str], options: flags.FlagValues, observer: JobObser
     first_workers, num_workers = workers(options.num_workers)
     check_arguments(command, num_workers, options.grace_seconds)
     reserve_open_files(num_workers + options.num_ps)
-    page_port = free_page_port(options)
+    page_port = free_page_port(options, num_workers)
     gpus = assign(os.environ, num_workers, options.gpus_per_worker)
     env, warning = shared_environment(os.environ)
     if num_workers > 1:
@@ -101,10 +101,10 @@ def seconds_to_save(options: flags.FlagValues) -> float:
     return 2 * (_PREEMPTED_SECONDS if given is None else float(given))
 
 
-def free_page_port(options: flags.FlagValues) -> int:
+def free_page_port(options: flags.FlagValues, num_workers: int) -> int:
     """Returns the local port for the job's status page, or 0 for no page."""
     is_unset = options.status_port is None and STATUS_PORT_VARIABLE not in os.environ
-    if is_unset and (options.log_dir or options.detach):
+    if is_unset and num_workers > 1 and (options.log_dir or options.detach):
         # `tf-syncdist status` reads the training's progress from that page.
         with reserve_ports(1) as (port,):
             return port

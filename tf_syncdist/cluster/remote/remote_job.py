@@ -65,7 +65,7 @@ def launch(
     specs, ps_warnings = add_ps_hosts(specs, options.ps_hosts, options.num_ps, bool(first_workers))
     num_ps = options.num_ps or sum(spec.ps_tasks for spec in specs)
     reserve_open_files(sum(spec.workers for spec in specs) + num_ps, len(specs))
-    page_port = free_page_port(options)
+    page_port = free_page_port(options, sum(spec.workers for spec in specs))
     project = Project.of(command, options.workdir)
     if options.copy:
         project.check_copyable()
