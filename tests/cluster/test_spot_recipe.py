@@ -76,5 +76,4 @@ def test_the_job_loses_the_host_of_its_chief_and_gets_it_back(
         assert (tmp_path / f"fold-{fold}.keras").exists()
     assert re.search(r"from step \d+ of epoch [12], without worker 0", job.text), job.text
     assert "switched off" not in job.text
-    # No worker has failed or was given up, but some steps have lacked the lost one.
-    assert "[launcher] job finished. Training has left out " in job.text
+    assert "has left out" not in job.text and "job failed" not in job.text
