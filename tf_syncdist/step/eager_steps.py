@@ -109,9 +109,15 @@ class EagerSteps:
         earlier, training = traced_step.updates, model is not None
         found = [] if earlier else self._tracer.registry.alive()
         before = [(v, v.numpy()) for v in found if not is_local(v)]
+        recorded = dict(vars(traced_step))
         traced_step.reset()
-        with graph_effects.ordering_calls(), self._adding_variables(traced_step, roots):
-            traced_step.eager_outputs = fn()
+        try:
+            with graph_effects.ordering_calls(), self._adding_variables(traced_step, roots):
+                traced_step.eager_outputs = fn()
+        except BaseException:
+            # The repetition of an incomplete round may be replayed from the last complete record.
+            vars(traced_step).update(recorded)
+            raise
         if self._tracer.replica_weighting is not None:
             updated = {id(v) for _, variables in traced_step.updates for v in variables}
             traced_step.averaged = traced_step.averaged or [

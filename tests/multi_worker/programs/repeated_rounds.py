@@ -84,6 +84,19 @@ def kill():
     os.kill(os.getpid(), signal.SIGKILL)
 
 
+def suspend_before_sending():
+    """The worker computes the next step, and must then replay its repetition."""
+    session = strategy._member.session
+    send = session.send
+
+    def send_late(*args):
+        session.send = send
+        suspend()
+        send(*args)
+
+    session.send = send_late
+
+
 def suspend_within_all_reduce():
     """In the next step, the first layer's gradient is sent, but not that of the last layer."""
     session = strategy._member.session
@@ -166,7 +179,7 @@ class TwoUpdates(keras.Model):
             with tf.GradientTape() as tape:
                 loss = tf.reduce_mean(tf.square(self(data[0]) - data[1]))
             optimizer.apply(tape.gradient(loss, part.trainable_variables), part.trainable_variables)
-        return {}
+        return {"updates": 2.0}
 
 
 def mlp(*middle, optimizer=None, **options):
@@ -239,7 +252,7 @@ CASES = {
     "accumulation_with_all_reduces": (lambda: accumulating(synchronized()), None, suspend),
     "xla": (lambda: mlp(jit_compile=True, steps_per_execution=2), None, suspend),
     "loss_scale": (scaling, generator, suspend),
-    "eager": (lambda: mlp(run_eagerly=True), None, suspend),
+    "eager": (lambda: mlp(run_eagerly=True), None, suspend_before_sending),
     "two_updates": (two_updates, None, suspend),
     "memory": (lambda: scaling(SmallDevice(MemoryError)), None, suspend),
     "memory_with_accumulation": (lambda: accumulating(SmallDevice(RuntimeError)), None, suspend),
