@@ -57,11 +57,11 @@ def continue_when_evicted():
 
 
 class Absence(keras.callbacks.Callback):
-    """Worker 0 continues the suspended worker, and waits until that has caught up."""
+    """Worker 0 continues the suspended worker, and then waits for it after each step."""
 
     def __init__(self, name, stop):
         super().__init__()
-        self._marker, self._stop = DIRECTORY / f"{name}.is_back", stop
+        self._name, self._stop = name, stop
         self._steps = 0
 
     def on_train_batch_end(self, batch, logs=None):
@@ -70,13 +70,15 @@ class Absence(keras.callbacks.Callback):
             self._stop()
         elif strategy and INDEX == 0 and batch == 1 and self._stop is suspend_until_evicted:
             threading.Thread(target=continue_when_evicted, daemon=True).start()
-        if strategy and before <= CONTINUES_AFTER < self._steps:
+        if strategy and CONTINUES_AFTER < self._steps:
+            # The epoch's metrics would omit a worker that stays behind until its end.
+            marker = DIRECTORY / f"{self._name}.reached.{batch}"
             if IS_VICTIM:
-                self._marker.touch()
+                marker.touch()
             elif INDEX == 0 and self._stop is not kill:
                 continue_victim()
                 deadline = time.monotonic() + 100
-                while not self._marker.exists() and time.monotonic() < deadline:
+                while not marker.exists() and time.monotonic() < deadline:
                     time.sleep(0.02)
 
 

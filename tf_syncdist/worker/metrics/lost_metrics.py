@@ -37,6 +37,9 @@ class LostMetrics:
         reporter = min((worker for worker in survivors if worker in contributors), default=None)
         if uses_first_only and reporter == min(contributors, default=None):
             return
+        if self._session.config.repeats_rounds:
+            # A worker that is still catching up is not awaited, although it has its metrics.
+            survivors = [worker for worker in survivors if worker in contributors]
         if len(survivors) < len(initial) and self._session.config.worker == reporter:
             self._log(
                 "a worker was lost during this epoch, so the epoch's training metrics omit the "
