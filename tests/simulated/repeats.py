@@ -154,8 +154,7 @@ class RepeatingProgram(LayeredProgram):
 
     # `Undoable` and `Accumulation`.
 
-    def has_recurrent_state(self):
-        return False
+    recurrent_states = ()
 
     def snapshot(self):
         return _Snapshot(self)

@@ -1,5 +1,6 @@
 """What happens to the examples of a lost worker, and to the callbacks of one that returns."""
 
+import functools
 import json
 import signal
 
@@ -33,16 +34,18 @@ def test_a_restarted_worker_gets_the_state_of_the_callbacks(tmp_path):
     assert restarted["wait"] == chief["wait"] > restarted["first_epoch"]
 
 
-def test_a_lost_recurrent_state_fails_the_job_and_the_backup_resumes_it_exactly(tmp_path):
-    def train(directory, status):
-        arguments = json.dumps({"directory": str(directory)})
-        script = fork_server().proxy_for(PROGRAMS / "recurrent_restart.py")
-        flags = ["--num_workers=2", "--max_restarts=1", *script, arguments]
-        with Processes(directory, warns=["missing"]) as processes:
-            processes.start("launcher", ["-m", "tf_syncdist.launch", *flags], {})
-            processes.wait(360, {"launcher": status})
-        return processes.text("launcher")
+def train_with_a_restart(program, directory, status):
+    arguments = json.dumps({"directory": str(directory)})
+    script = fork_server().proxy_for(PROGRAMS / program)
+    flags = ["--num_workers=2", "--max_restarts=1", *script, arguments]
+    with Processes(directory, warns=["missing"]) as processes:
+        processes.start("launcher", ["-m", "tf_syncdist.launch", *flags], {})
+        processes.wait(360, {"launcher": status})
+    return processes.text("launcher")
 
+
+def test_a_lost_recurrent_state_fails_the_job_and_the_backup_resumes_it_exactly(tmp_path):
+    train = functools.partial(train_with_a_restart, "recurrent_restart.py")
     undisturbed = tmp_path / "undisturbed"
     undisturbed.mkdir()
     (undisturbed / "killed").touch()
@@ -50,3 +53,8 @@ def test_a_lost_recurrent_state_fails_the_job_and_the_backup_resumes_it_exactly(
     assert "its recurrent state is lost" in train(tmp_path, 1)
     assert "resuming" in train(tmp_path, 0)
     assert (tmp_path / "worker-0.json").read_text() == (undisturbed / "worker-0.json").read_text()
+
+
+def test_a_recurrent_state_is_also_lost_if_the_worker_restarts_in_another_models_fit(tmp_path):
+    log = train_with_a_restart("recurrent_between_fits.py", tmp_path, 1)
+    assert "its recurrent state is lost" in log

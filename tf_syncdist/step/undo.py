@@ -85,6 +85,7 @@ class VariablesToUndo:
         written_last: Collection[int] = (),
     ) -> None:
         self.accumulations = _accumulations(optimizers)
+        self.recurrent_states = [v for v in written if variables.is_recurrent_state(v)]
         self._written = written
         # A repetition computes the accumulated gradients again.
         self._early = [
@@ -92,9 +93,8 @@ class VariablesToUndo:
         ]
         self._read_early = variable_adapter.CopyReader(_copies(self._early))
 
-    def has_recurrent_state(self) -> bool:
-        states = _read(filter(variables.is_recurrent_state, self._written))
-        return any(state.numpy().any() for state in states)
+    def is_reset(self, state: tf.Variable) -> bool:
+        return not any(copy.numpy().any() for copy in _read([state]))
 
     def snapshot(self) -> Snapshot:
         return Snapshot(self._early, self._read_early())

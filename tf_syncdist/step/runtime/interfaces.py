@@ -44,8 +44,12 @@ class Undoable(Protocol):
     @property
     def accumulations(self) -> Sequence[Accumulation]: ...
 
-    def has_recurrent_state(self) -> bool:
-        """Returns whether a stateful recurrent layer is in the middle of its sequences."""
+    @property
+    def recurrent_states(self) -> Sequence[Any]:
+        """The variables in which stateful recurrent layers carry their sequences on."""
+
+    def is_reset(self, state: Any) -> bool:
+        """Returns whether one of those is at the start of its sequences."""
 
     def snapshot(self) -> Snapshot:
         """Covers all that the step may write before its last all-reduce, except accumulators."""

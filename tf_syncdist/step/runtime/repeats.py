@@ -8,13 +8,14 @@ A step whose batch no other worker can get makes its round wait for absent worke
 """
 
 import threading
+import weakref
 from typing import Any, NoReturn
 
 from tf_syncdist.balancing.proportions import Shares, holders, restricted
 from tf_syncdist.cluster import departures
 from tf_syncdist.errors import MissingExamplesError
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
-from tf_syncdist.step.runtime.interfaces import Accumulation, Batch, Snapshot, StepRecord
+from tf_syncdist.step.runtime.interfaces import Accumulation, Batch, Snapshot, StepRecord, Undoable
 from tf_syncdist.step.runtime.passes import Passes
 from tf_syncdist.step.runtime.step_driver import IncompleteRound, StepDriver
 from tf_syncdist.step.runtime.step_machine import Phase, Signal, Step
@@ -40,7 +41,9 @@ class Repeats:
         self.passes = passes
         self.awaits_restarts = bool(departures.job_has_restarts())
         self._driver, self._session = driver, session
-        self._training_thread, self._is_computing, self._has_contributed = 0, False, False
+        self._training_thread, self._is_computing = 0, False
+        # The recurrent states that this process has computed itself, by their `id`s.
+        self._own_states = weakref.WeakValueDictionary[int, Any]()
         # With gradient accumulation: the batches of the current update by their positions, that
         # update's first step, and the step after the last one that this worker has not computed.
         self._microbatches: dict[int, Batch] = {}
@@ -133,12 +136,8 @@ class Repeats:
         config, shares = self._session.config, self._session.worker_shares
         if not (config.repeats_rounds or shares) or site.is_undivided or step.is_past_end:
             return
-        if step.contributes and not self._has_contributed:
-            self._has_contributed = True
-            is_restarted = config.waits_for_absent and self._session.wait_started().in_progress
-            # It has restored the state of a peer's rows, which equals its own only after a reset.
-            if is_restarted and site.variables_to_undo.has_recurrent_state():
-                self._fail("recurrent state is")
+        if step.contributes and config.waits_for_absent:
+            self._check_recurrent_states(site.variables_to_undo)
         accumulations = site.variables_to_undo.accumulations
         can_repeat = step.attempt.batch is not None and len(accumulations) < 2
         snapshot = site.variables_to_undo.snapshot()
@@ -158,6 +157,16 @@ class Repeats:
         self._computes_since = step.number + 1
         if step.computes and step.attempt.batch and step.attempt.snapshot is not None:
             step.attempt.snapshot.restore_metrics()
+
+    def _check_recurrent_states(self, written: Undoable) -> None:
+        """Fails the job if a restarted worker would continue sequences that it has not computed."""
+        for state in written.recurrent_states:
+            if id(state) in self._own_states:
+                continue
+            # A new process has restored a peer's rows, which equal its own only after a reset.
+            if self._session.wait_started().in_progress and not written.is_reset(state):
+                self._fail("recurrent state is")
+            self._own_states[id(state)] = state
 
     def _fail(self, what: str) -> NoReturn:
         text = _CANNOT_REJOIN.format(self._session.config.worker, what)
