@@ -44,8 +44,8 @@ class ShareChanges(JobPart):
         if not self._is_active:
             return
         step, present = closed[0].key.run, {*holders(in_use, self._hello.num_workers)}
-        is_first = step != self._step
-        if is_first:
+        is_new_step = step != self._step
+        if is_new_step:
             self._step, self._holders = step, present
         is_first_attempt = present == self._holders and step not in self._missed.values()
         for one in closed:
@@ -54,7 +54,7 @@ class ShareChanges(JobPart):
         # A repetition that another shard has caused shows only in its shares.
         missing, self._holders = self._holders - present, self._holders & present
         self._missed |= dict.fromkeys(missing, step)
-        if is_first or missing:
+        if is_new_step or missing:
             # The repetition is the round that must close before the change takes effect.
             self._decide(step, changeable - bool(missing and is_first_attempt), in_use)
 

@@ -89,6 +89,7 @@ class Passes:
         return result
 
     def give_up(self) -> NoReturn:
+        """Raises the error for a part that fits neither into one pass nor into several."""
         raise MissingExamplesError(
             "A part of the batch that includes another worker's examples does not fit into memory, "
             "and this step can neither compute it in several passes nor be repeated. Run the job "
