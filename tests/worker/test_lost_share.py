@@ -55,6 +55,7 @@ def test_a_lost_recurrent_state_fails_the_job_and_the_backup_resumes_it_exactly(
     assert (tmp_path / "worker-0.json").read_text() == (undisturbed / "worker-0.json").read_text()
 
 
+@pytest.mark.release
 def test_a_recurrent_state_is_also_lost_if_the_worker_restarts_in_another_models_fit(tmp_path):
     log = train_with_a_restart("recurrent_between_fits.py", tmp_path, 1)
     assert "its recurrent state is lost" in log
