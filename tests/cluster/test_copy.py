@@ -12,7 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from tf_syncdist.cluster.agent.protocol import ExistingFile, FileInfo
+from tf_syncdist.cluster.agent.file_receiver import FileReceiver, existing_file
+from tf_syncdist.cluster.agent.protocol import ExistingFile, FileInfo, WriteFile
 from tf_syncdist.cluster.launcher.arguments import LaunchError
 from tf_syncdist.cluster.remote.download import stays_inside
 from tf_syncdist.cluster.remote.files.file_selection import select_files
@@ -79,6 +80,24 @@ def test_a_newer_file_is_kept_even_if_the_hosts_clock_is_behind() -> None:
     assert may_replace(local, ExistingFile(remote, age_seconds=600), now=1100)
     assert may_replace(local, ExistingFile(remote), now=1100)
     assert not may_replace(local, ExistingFile(None), now=1100)
+
+
+@pytest.mark.parametrize("on_host", ["nothing", "edit", "move"])
+def test_an_older_file_replaces_only_an_untouched_copy(on_host: str, tmp_path: Path) -> None:
+    try:
+        os.setxattr(tmp_path, "user.test", b"")
+    except OSError:
+        pytest.skip("The file system has no extended attributes.")
+    for name in ("config.json", "other.json"):
+        file = FileInfo(name, 3, 2000 * 10**9, 0o644)
+        FileReceiver().write(WriteFile(str(tmp_path), file, b"new", is_first=True, is_last=True))
+    if on_host == "edit":
+        (tmp_path / "config.json").write_text("own")
+    elif on_host == "move":
+        (tmp_path / "other.json").replace(tmp_path / "config.json")
+    older = FileInfo("config.json", 3, 1000 * 10**9, 0o644)
+    existing = existing_file(str(tmp_path), "config.json")
+    assert may_replace(older, existing, time.time()) == (on_host == "nothing")
 
 
 def test_the_project_is_the_current_directory_unless_that_is_the_home(

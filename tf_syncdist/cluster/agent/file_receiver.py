@@ -11,6 +11,10 @@ from tf_syncdist.cluster.agent.protocol import ExistingFile, FileInfo, WriteFile
 # Writing a file sets its ctime and mtime together. Copying sets the mtime back to the original's.
 _SAME_TIME_SECONDS = 0.05
 
+# An extended attribute that describes a file as it was received. Links, and all files of a file
+# system without such attributes, count as the host's own.
+_RECEIVED = "user.tf_syncdist.received"
+
 
 def file_info(folder: str, path: str) -> FileInfo | None:
     """Describes a regular file or a symbolic link; returns `None` for other kinds of file.
@@ -38,7 +42,21 @@ def existing_file(folder: str, path: str) -> ExistingFile | None:
         return ExistingFile(None)
     was_written_here = abs(found.st_ctime - found.st_mtime) < _SAME_TIME_SECONDS
     age_seconds = time.time() - found.st_mtime if was_written_here else None
-    return ExistingFile(file_info(folder, path), age_seconds)
+    info = file_info(folder, path)
+    return ExistingFile(info, age_seconds, info is not None and _is_as_received(folder, info))
+
+
+def _is_as_received(folder: str, file: FileInfo) -> bool:
+    try:
+        received = os.getxattr(os.path.join(folder, file.path), _RECEIVED, follow_symlinks=False)
+    except OSError:
+        return False
+    return received == _description(file)
+
+
+def _description(file: FileInfo) -> bytes:
+    # The path is included because `mv` and `cp -a` carry the attribute to another file.
+    return os.fsencode(f"{file.size} {file.mtime_ns} {file.path}")
 
 
 class FileReceiver:
@@ -74,6 +92,8 @@ class FileReceiver:
                 output.write(request.data)
         if request.is_last:
             if not file.link_target:
+                with contextlib.suppress(OSError):
+                    os.setxattr(self._temporary, _RECEIVED, _description(file))
                 os.chmod(self._temporary, file.mode)
             os.utime(self._temporary, ns=(file.mtime_ns, file.mtime_ns), follow_symlinks=False)
             os.replace(self._temporary, path)

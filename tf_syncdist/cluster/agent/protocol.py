@@ -63,10 +63,12 @@ class ExistingFile:
         info: `None` for a directory or a special file.
         age_seconds: Time since the last modification by the host's clock, if the file was written
             on the host. `None` if it carries the modification time of an original elsewhere.
+        is_untouched_copy: Whether `--copy` has written the file, and nothing has changed it since.
     """
 
     info: FileInfo | None
     age_seconds: float | None = None
+    is_untouched_copy: bool = False
 
 
 @dataclass(frozen=True)

@@ -51,9 +51,12 @@ def plan_upload(channel: Channel, root: Path, folder: str, files: Sequence[FileI
 
 
 def may_replace(file: FileInfo, existing: ExistingFile, now: float) -> bool:
-    """Returns whether the host's file is of the same kind as the local `file`, and not newer."""
+    """Returns whether the host's file is of the same kind as `file`, and has no newer changes."""
     if existing.info is None or bool(existing.info.link_target) != bool(file.link_target):
         return False
+    if existing.is_untouched_copy:
+        # The user may have gone back to an older version.
+        return True
     if existing.age_seconds is not None:
         # The age reveals a newer file even if the host's clock is behind.
         written_at = now - existing.age_seconds
