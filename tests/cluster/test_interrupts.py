@@ -53,7 +53,7 @@ def stuck():
 # So that a busy machine may hold up an orderly end, or a thread, for a while. Where the end is by
 # one of these deadlines, a program sets it back.
 PATIENT = """
-for name in ("_GRACE_SECONDS", "_FLUSH_SECONDS", "_POLITE_SECONDS"):
+for name in ("_GRACE_SECONDS", "_FLUSH_SECONDS", "_POLITE_SECONDS", "_ANNOUNCE_SECONDS"):
     setattr(interrupts, name, 20.0)
 """
 
@@ -103,6 +103,24 @@ def test_sigterm_ends_a_program_in_order_and_without_a_word() -> None:
     assert ended.status == 143
     assert ended.output == "finally\nat exit ['SIGTERM'] SIGTERM\n"
     assert ended.errors == ""
+
+
+@pytest.mark.parametrize(
+    ("seconds", "limit", "output"), [(0.3, 20, "True\n"), (30, 0.1, "False\n")]
+)
+def test_sigterm_is_announced_first_unless_that_blocks(seconds, limit, output) -> None:
+    code = f"""
+        interrupts._ANNOUNCE_SECONDS = {limit}
+        announced = threading.Event()
+        watcher.announce = lambda: time.sleep({seconds}) or announced.set()
+        try:
+            ready()
+            time.sleep(30)
+        finally:
+            print(announced.is_set())
+    """
+    ended = Ended(code, signal.SIGTERM)
+    assert (ended.status, ended.output, ended.errors) == (143, output, "")
 
 
 def test_one_signal_is_one_exception_where_the_main_thread_acts_on_it_first() -> None:

@@ -29,6 +29,8 @@ from typing import Any
 # An orderly end has this long. With what comes after it, a process ends within 5 s of its signal.
 _GRACE_SECONDS = 3.0
 _FLUSH_SECONDS = 0.5
+# How long the announcement of SIGTERM may delay that end.
+_ANNOUNCE_SECONDS = 1.0
 
 # The main thread is sent a signal again, more and more seldom, until it has taken notice.
 _FIRST_PAUSE_SECONDS = 0.005
@@ -63,14 +65,16 @@ class InterruptWatcher:
         on_signal: It must not wait for the main thread, which is blocked or about to raise.
         defers: Called first if SIGTERM arrives. If it returns `True`, nothing else happens until
             `terminate` is called.
+        announce: Called before SIGTERM interrupts the main thread, which then closes connections.
     """
 
     def __init__(
         self,
         on_signal: Callable[[signal.Signals], None],
         defers: Callable[[], bool] = lambda: False,
+        announce: Callable[[], None] = lambda: None,
     ) -> None:
-        self.defers = defers
+        self.defers, self.announce = defers, announce
         self.received: signal.Signals | None = None
         self.on_signal = on_signal
         self._watch = _Watch.acquire()
@@ -171,12 +175,21 @@ class _Watch:
     def _act(self, number: signal.Signals) -> None:
         for watcher in list(self.watchers):
             watcher.received = watcher.received or number
+        if number == signal.SIGTERM:
+            # An announcement may need a lock that only the interrupt makes the main thread release.
+            announcer = threading.Thread(target=self._announce, name="tf_syncdist_end", daemon=True)
+            announcer.start()
+            announcer.join(_ANNOUNCE_SECONDS)
         self._polite_until[number] = math.inf
         threading.Thread(
             target=self._end, args=(number,), name="tf_syncdist_end", daemon=True
         ).start()
         for watcher in list(self.watchers):
             watcher.on_signal(number)
+
+    def _announce(self) -> None:
+        for watcher in list(self.watchers):
+            watcher.announce()
 
     def _end(self, number: signal.Signals) -> None:
         """Sees to it that the signal becomes an exception, or else the end of the process."""

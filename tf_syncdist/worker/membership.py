@@ -100,7 +100,7 @@ class Membership:
         self.is_closed = self.is_exiting = self._has_joined = False
         self._aggregator = OwnAggregator(role, config, record_trace, status_port, say)
         self._goodbye, self._ending = threading.Lock(), threading.Lock()
-        self._interrupts = InterruptWatcher(self._interrupted)
+        self._interrupts = InterruptWatcher(self._interrupted, announce=self._announce_sigterm)
         try:
             self._aggregator.start()
             self.session = self._join(config)
@@ -184,17 +184,18 @@ class Membership:
         self._controller = controller
         self._final_report = report or self.report
 
+    def _announce_sigterm(self) -> None:
+        # Whoever ends a job may send the signal to the service as well.
+        self._aggregator.stop_restarting()
+        if self._has_joined:
+            # A warning, most often: the machine is needed for something else.
+            # After Ctrl-C, it comes from the launcher instead.
+            self._say_goodbye(_REASONS[self.interrupted or signal.SIGTERM])
+
     def _interrupted(self, number: signal.Signals) -> None:
-        if number == signal.SIGTERM:
-            # Whoever ends a job may send the signal to the service as well.
-            self._aggregator.stop_restarting()
         if not self._has_joined:
             # There the main thread can be interrupted.
             return
-        if number == signal.SIGTERM:
-            # A warning, most often: the machine is needed for something else.
-            # After Ctrl-C, it comes from the launcher instead.
-            self._say_goodbye(_REASONS[self.interrupted or number])
         self.session.cancel(Interrupted(f"The training step was interrupted by {number.name}."))
         self._on_interrupt()
 
