@@ -279,6 +279,9 @@ class MetricNumber(_Number, variable_adapter.SyncOnReadVariable):
             writes.append(copy.assign(rest, read_value=False))
         if not read_value:
             return tf.group(writes)
+        if tf.executing_eagerly():
+            # `train_on_batch` resets all metrics in every step, and a read takes long.
+            return value
         with tf.control_dependencies([write for write in writes if write is not None]):
             return self.read_value()
 

@@ -2,6 +2,7 @@
 
 import concurrent.futures
 import contextlib
+import functools
 import hashlib
 import weakref
 from collections.abc import Callable, Iterable
@@ -45,10 +46,18 @@ def fingerprint(variable: tf.Variable) -> int:
     """Returns 64 bits that differ if the value of a variable does."""
     if (variable.shape.num_elements() or 0) < _MIN_KERNEL_HASH_ELEMENTS:
         return state_transfer.fingerprint(_value(variable))
-    tensor = variable_adapter.components(variable)[0].read_value()
+    tensor = _tensor(variable)
     with tf.device("/CPU:0"):
-        digest = tf.fingerprint(tf.reshape(tensor, [1, -1]))
+        shape, method = _fingerprint_arguments()
+        row = tf.raw_ops.Reshape(tensor=tensor, shape=shape)
+        digest = tf.raw_ops.Fingerprint(data=row, method=method)
     return int.from_bytes(digest.numpy().tobytes(), "little")
+
+
+@functools.cache
+def _fingerprint_arguments() -> tuple[tf.Tensor, tf.Tensor]:
+    """Converting these for each variable would take as long as the hash."""
+    return tf.constant([1, -1]), tf.constant("farmhash64")
 
 
 # Names by which Keras' batch normalization and TensorFlow's and Keras' random generators call what
@@ -210,8 +219,19 @@ def read(variables: Iterable[tf.Variable]) -> list[np.ndarray]:
     return [_value(v) for v in variables]
 
 
+def read_copies(variable: tf.Variable) -> list[np.ndarray]:
+    """Returns the value on each of this worker's devices."""
+    return [_tensor(copy).numpy() for copy in variable_adapter.components(variable)]
+
+
+def _tensor(variable: tf.Variable) -> tf.Tensor:
+    # `read_value` takes four times as long.
+    copy = variable_adapter.components(variable)[0]
+    return tf.raw_ops.ReadVariableOp(resource=copy.handle, dtype=copy.dtype)
+
+
 def _value(variable: tf.Variable) -> np.ndarray:
-    tensor = variable_adapter.components(variable)[0].read_value()
+    tensor = _tensor(variable)
     if tensor.device.endswith("CPU:0"):
         with contextlib.suppress(ValueError):
             # NumPy knows no buffers of bfloat16.

@@ -183,7 +183,7 @@ class EpochState:
         """Returns this worker's values and weight for the epoch-end cross-worker reduction."""
         weight = max(self._controller.measurements.computed_steps - self._computed, 1)
         return [
-            self._term(variable, _values(variable)) for variable in combined
+            self._term(variable, variables.read_copies(variable)) for variable in combined
         ], weight * self._share
 
     @property
@@ -236,7 +236,7 @@ class EpochState:
             return None
         total, held = found
         # The cached value is stale if the variable has been reset or updated since.
-        if any(not np.array_equal(a, b) for a, b in zip(held, _values(variable), strict=True)):
+        if not all(map(np.array_equal, held, variables.read_copies(variable))):
             return None
         return tf.constant(total, variable.dtype)
 
@@ -244,7 +244,7 @@ class EpochState:
         """Makes `read` return `values` for these metric variables until the variables change."""
         for variable, value in zip(metrics, values, strict=True):
             self._watch(variable)
-            self._sums[id(variable)] = (value, _values(variable))
+            self._sums[id(variable)] = (value, variables.read_copies(variable))
 
     def _reduce(self, compares: bool) -> None:
         # Workers that joined late do not have the variables of previously trained models.
@@ -259,7 +259,7 @@ class EpochState:
         kept = [v for v in kept if not variables.is_recurrent_state(v)]
         every = [*metrics, *kept]
         self._retained |= {id(v): v for v in every}
-        held = [_values(v) for v in every]
+        held = [variables.read_copies(v) for v in every]
         terms = [self._term(v, copies) for v, copies in zip(every, held, strict=True)]
         names = [
             (unnumbered(v.name), v.shape.as_list(), combination.name)
@@ -310,7 +310,3 @@ class EpochState:
         value = combining.over_replicas(combination, copies)
         # Every worker's sum began with the same value, which counts once.
         return combination, value - variable.start if combination is Combination.SUM else value
-
-
-def _values(variable: tf.Variable) -> list[np.ndarray]:
-    return [c.numpy() for c in variable_adapter.components(variable)]
