@@ -9,13 +9,15 @@ import os
 import shutil
 import tempfile
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import IO
 
 BUDGET_VARIABLE = "TF_SYNCDIST_RESULTS_GIB"
 _DEFAULT_GIB = 8.0
 # Other workers on the host, and the script, need disk space too.
 _MAX_FRACTION_OF_FREE_SPACE = 0.25
+# A larger result is written in the background.
+_MAX_FOREGROUND_BYTES = 2**23
 
 
 def budget_bytes() -> int:
@@ -34,15 +36,22 @@ class ResultFile:
     """A ring buffer, in which new results overwrite the oldest ones. Any thread may read it.
 
     The file has no name, so the system frees it however the process ends.
+
+    Args:
+        max_bytes: The disk budget.
+        on_loss: Called with the reason if a result is dropped, on any thread.
     """
 
-    def __init__(self, max_bytes: int) -> None:
-        self._max_bytes = max_bytes
+    def __init__(self, max_bytes: int, on_loss: Callable[[str], None]) -> None:
+        self._max_bytes, self._on_loss = max_bytes, on_loss
         self._file: IO[bytes] | None = None
         self._lock = threading.Lock()
         self._extents: dict[int, range] = {}
         self._end = self._size = 0
         self._pending: set[int] = set()
+        # The `fit` whose result is being written, and the thread of the latest large one.
+        self._unwritten: int | None = None
+        self._writer: threading.Thread | None = None
 
     @contextlib.contextmanager
     def computing(self, fit: int) -> Iterator[None]:
@@ -57,14 +66,36 @@ class ResultFile:
         self._pending.discard(fit)
 
     def is_pending(self, fit: int) -> bool:
-        return fit in self._pending
+        return fit in self._pending or fit == self._unwritten
 
-    def add(self, fit: int, buffers: Sequence[memoryview]) -> bool:
-        """Stores a result if it fits; returns `False` if it or an earlier one had to be dropped.
+    def add(self, fit: int, buffers: Sequence[memoryview]) -> None:
+        """Stores a result if it fits, after the previous one. Read-only buffers must not change."""
+        self._await_writer()
+        self._unwritten = fit
+        if sum(buffer.nbytes for buffer in buffers) > _MAX_FOREGROUND_BYTES:
+            fixed = [one if one.readonly else memoryview(one.tobytes()) for one in buffers]
+            self._writer = threading.Thread(target=self._store, args=(fit, fixed), daemon=True)
+            # Python starts no threads while it exits.
+            with contextlib.suppress(RuntimeError):
+                self._writer.start()
+                return
+        self._store(fit, buffers)
 
-        Raises:
-            OSError: If the file cannot be written.
-        """
+    def _await_writer(self) -> None:
+        if self._writer is not None and self._writer.is_alive():
+            self._writer.join()
+
+    def _store(self, fit: int, buffers: Sequence[memoryview]) -> None:
+        try:
+            if not self._write(fit, buffers):
+                self._on_loss("they exceed the disk budget")
+        except OSError as error:
+            self._on_loss(f"a temporary file cannot be written ({error.strerror})")
+        finally:
+            self._unwritten = None
+
+    def _write(self, fit: int, buffers: Sequence[memoryview]) -> bool:
+        """Returns `False` if the result or an earlier one had to be dropped."""
         size = sum(buffer.nbytes for buffer in buffers)
         available = self._size + shutil.disk_usage(tempfile.gettempdir()).free
         limit = min(self._max_bytes, _MAX_FRACTION_OF_FREE_SPACE * available)
@@ -96,6 +127,7 @@ class ResultFile:
             return os.pread(self._file.fileno(), len(chunk), chunk.start), len(extent)
 
     def close(self) -> None:
+        self._await_writer()
         with self._lock, contextlib.suppress(OSError):
             file, self._file, self._extents = self._file, None, {}
             if file is not None:

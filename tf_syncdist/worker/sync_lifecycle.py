@@ -115,7 +115,7 @@ class SyncLifecycle(JobLifecycle):
         self.failures = FitFailures(
             session, controller, observer.on_fit_failed, observer.variables_after_failure
         )
-        self.results = ResultFile(budget_bytes())
+        self.results = ResultFile(budget_bytes(), self._warn_of_lost_results)
         session.fit_results.serve(self.results)
         self._controller, self._state = controller, controller.state
         self._observer, self._warn = observer, warn
@@ -298,7 +298,7 @@ class SyncLifecycle(JobLifecycle):
             self._controller.input.forget_passes()
         self._observer.on_steps_skipped()
         if self._expects_new_processes:
-            self._store(fit, [memoryview(data)])
+            self.results.add(fit.number, [memoryview(data)])
         self._warn(
             f"worker {self._worker} restores the result of `fit` call {fit.number} from a peer, "
             "because the job has already completed that call"
@@ -495,20 +495,14 @@ class SyncLifecycle(JobLifecycle):
                 )
                 return
             buffers = value_trees.to_buffers(ending)
-        self._store(fit, buffers)
+        self.results.add(fit.number, buffers)
 
-    def _store(self, fit: Fit, buffers: list[memoryview]) -> None:
-        try:
-            has_all = self.results.add(fit.number, buffers)
-            why = "" if has_all else "they exceed the disk budget"
-        except OSError as error:
-            why = f"a temporary file cannot be written ({error.strerror})"
-        if why:
-            self._controller.notices.say_once(
-                f"not all results of `fit` calls are kept, because {why}. Training is not "
-                "affected, but a worker that needs one after a restart will fail. Raise "
-                f"{BUDGET_VARIABLE}, or set TMPDIR to a larger disk"
-            )
+    def _warn_of_lost_results(self, why: str) -> None:
+        self._controller.notices.say_once(
+            f"not all results of `fit` calls are kept, because {why}. Training is not "
+            "affected, but a worker that needs one after a restart will fail. Raise "
+            f"{BUDGET_VARIABLE}, or set TMPDIR to a larger disk"
+        )
 
 
 def _other_call(worker: int, fit: int) -> ResultUnavailableError:
