@@ -26,6 +26,7 @@ class Member:
 
     def __init__(self, worker, barrier, board):
         self._worker, self._barrier, self._board = worker, barrier, board
+        self.size = barrier.parties
 
     def _exchange(self, value):
         self._board[self._worker] = value
@@ -497,3 +498,21 @@ def test_a_worker_that_is_cut_off_does_not_displace_the_progress_of_the_job(when
     if when != "before a save":
         assert not save_alone(cut_off, 2)
     assert Job(tmp_path).start() == (None if when == "after the end" else 5)
+
+
+@pytest.mark.parametrize("copy", ["equal", "shared", "different", "damaged", "missing"])
+def test_a_checkpoint_is_sent_only_if_a_host_lacks_an_equal_copy(tmp_path, monkeypatch, copy):
+    paths = [tmp_path / "a", tmp_path / ("a" if copy == "shared" else "b")]
+    trained(*paths, epochs=1)
+    (file,) = checkpoints(paths[1])
+    if copy == "different":
+        trained(tmp_path / "other", epochs=2)
+        file.write_bytes(checkpoints(tmp_path / "other")[0].read_bytes())
+    elif copy == "damaged":
+        truncate(file)
+    elif copy == "missing":
+        file.unlink()
+    sent, broadcast = [], Member.broadcast
+    monkeypatch.setattr(Member, "broadcast", lambda m, v: sent.append(v) or broadcast(m, v))
+    assert Job(*paths).start() == 1
+    assert any(isinstance(value, bytes) for value in sent) == (copy not in ("equal", "shared"))

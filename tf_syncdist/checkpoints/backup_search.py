@@ -51,6 +51,8 @@ Rehash = Callable[[Mapping[int, RunFingerprint]], dict[int, RunFingerprint]]
 class Team(Protocol):
     """The workers that save checkpoints together; see `CheckpointTeam`."""
 
+    size: int
+
     def all_gather(self, value: Any) -> dict[int, Any]: ...
 
     def broadcast(self, value: Any) -> Any: ...
@@ -339,7 +341,7 @@ class BackupSearch:
         for name, holders in candidates:
             inaccessible = ""
             for holder in holders:
-                verdict, text, checkpoint = self._fetch(name, holder)
+                verdict, text, checkpoint = self._fetch(name, holder, holders)
                 if checkpoint is not None:
                     self._report_damage(damage)
                     if holder == self._worker and f"{name}{DAMAGED}" in self.files:
@@ -370,19 +372,46 @@ class BackupSearch:
             self._warn(f"the backup {text}; keeping it, and resuming from the newest valid one")
             self._directory.mark_damaged(name)
 
-    def _fetch(self, name: BackupName, holder: int) -> tuple[str, str, Checkpoint | None]:
+    def _fetch(
+        self, name: BackupName, holder: int, holders: Collection[int]
+    ) -> tuple[str, str, Checkpoint | None]:
         """Gives all workers one copy of a checkpoint: a verdict, a text, and the checkpoint."""
-        message = checkpoint = None
+        lost = _INACCESSIBLE, f"{name} cannot be read, because worker {holder} was lost", None
+        message = data = checkpoint = None
         if holder == self._worker:
             read = self._reads.pop(name) if name in self._reads else self._read(name)
             verdict, text, data, checkpoint = read
-            message = verdict, text, data
+            message = verdict, text, data and state_tree.checksum(data)
         if (received := self._team.broadcast(message)) is None:
-            return _INACCESSIBLE, f"{name} cannot be read, because worker {holder} was lost", None
-        verdict, text, data = received
-        if data is None:
+            return lost
+        verdict, text, checksum = received
+        if verdict != _VALID:
             return verdict, text, None
+        checkpoint = checkpoint or self._equal_copy(name, holders, checksum)
+        # A worker that is catching up may read these results later, and then needs the data.
+        if sum(self._team.all_gather(checkpoint is not None).values()) == self._team.size:
+            return verdict, text, checkpoint
+        if (data := self._team.broadcast(data)) is None:
+            return lost
         return verdict, text, checkpoint or Checkpoint.from_bytes(data)
+
+    def _equal_copy(
+        self, name: BackupName, holders: Collection[int], checksum: int
+    ) -> Checkpoint | None:
+        """Returns the checkpoint in this worker's directory, if it has that checksum."""
+        own = self._roster.get(self._worker)
+        if own is None or all(self._roster[holder].location != own.location for holder in holders):
+            return None
+        if name in self._reads:
+            _, _, data, checkpoint = self._reads[name]
+        else:
+            try:
+                data = self._directory.read(name)
+                checkpoint = Checkpoint.from_bytes(data)
+            except OSError, ValueError:
+                # The holder's copy is valid, so this worker can receive that.
+                return None
+        return checkpoint if data and state_tree.checksum(data) == checksum else None
 
     def _read(self, name: BackupName) -> _Read:
         place = self._directory.place(name)

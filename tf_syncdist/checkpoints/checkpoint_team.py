@@ -23,9 +23,13 @@ class CheckpointTeam:
         worker: This worker, in a synchronous job of several workers.
         kind: `RESTORING` or `SAVING`.
         point: Distinguishes this point from others at the same step of the same `fit`.
+
+    Attributes:
+        size: The number of workers that the job may have, including absent ones.
     """
 
     def __init__(self, worker: Worker, kind: Collective, *point: Hashable) -> None:
+        self.size = worker.role.num_workers
         self._collectives, self._controller = worker.session.collectives, worker.controller
         self._kind, self._epochs = kind, worker.epochs
         self._index = (worker.fit, worker.controller.run, stable_hash(point))

@@ -35,6 +35,8 @@ _KERAS_BACKUP = "latest.weights.h5"
 class TeamOfOne:
     """The `Team` of a worker that saves checkpoints by itself."""
 
+    size = 1
+
     def __init__(self, worker: int) -> None:
         self._worker = worker
 

@@ -8,6 +8,7 @@ from typing import IO, Any, cast
 
 import numpy as np
 
+from tf_syncdist.hashing import stable_hash
 from tf_syncdist.transport.collectives import value_trees
 
 _CONTENTS = "contents"
@@ -83,6 +84,12 @@ def to_bytes(tree: Any) -> bytes:
 def from_bytes(data: bytes) -> Any:
     with np.load(io.BytesIO(data), allow_pickle=False) as archive:
         return read(archive)
+
+
+def checksum(data: bytes) -> int:
+    """Identifies an archive's contents by their CRCs, which reading the archive verifies."""
+    with zipfile.ZipFile(io.BytesIO(data)) as archive:
+        return stable_hash((one.filename, one.file_size, one.CRC) for one in archive.infolist())
 
 
 def check(tree: Any) -> None:
