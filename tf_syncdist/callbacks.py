@@ -34,9 +34,9 @@ class BackupAndRestore(BackupCallback):
     A `fit` that an earlier run has completed restores its result, unless its settings have changed.
     An unfinished training resumes unless it has another model, loss, optimizer, data or seed.
 
-    With `SyncReplicasStrategy`, the resumed job ends with the same result as an uninterrupted one,
-    also with another number of workers. Other strategies repeat the interrupted epoch. See
-    docs/checkpoints.md.
+    With `SyncReplicasStrategy`, the resumed job ends with the same result as an uninterrupted one.
+    Another number of workers can resume it too, which changes rounding and random draws, for
+    example. Other strategies repeat the interrupted epoch. See docs/checkpoints.md.
 
     Args:
         directory: Directory for the backups. It can serve all `fit` calls. A URL such as

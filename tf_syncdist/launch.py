@@ -57,7 +57,7 @@ flags.DEFINE_boolean(
     "copy",
     False,
     "Whether to send the project folder to the hosts. Environments, secrets and files that Git "
-    "ignores are left out. A file that is newer on a host is kept, and nothing is deleted. "
+    "ignores are left out. A newer file that a host has written is kept, and nothing is deleted. "
     "Modules that the script imports are always sent, but never the whole home directory.",
 )
 flags.DEFINE_boolean(

@@ -111,9 +111,10 @@ class SyncReplicasStrategy(KerasStrategy):
             `False`, so each worker takes its examples from the batches of one process.
         synchronize_batch_norm: Whether every `BatchNormalization` uses the statistics of the global
             batch, as in one process. It costs two all-reduces per layer and step, and cannot be
-            combined with `backup_workers`, `cutoff` or `partial`. `False` lets each replica
-            normalize its own examples. Default: `None`, which synchronizes if a replica has fewer
-            than 16 examples of a batch, or if the replicas' parts differ systematically.
+            combined with `backup_workers`, `partial`, or a `cutoff` without automatic shares.
+            `False` lets each replica normalize its own examples. Default: `None`, which
+            synchronizes if a replica has fewer than 16 examples of a batch, or if the replicas'
+            parts differ systematically.
         exact: What to do with a step that is not proven to give the result of one process from
             parts of the batch, such as one that compares examples. With `True`, every worker
             computes the whole batch, which gains no speed. With `False`, each replica computes the
