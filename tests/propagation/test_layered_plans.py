@@ -4,7 +4,8 @@ import random
 
 import pytest
 
-from tf_syncdist.propagation.layer_groups import MAX_UNDIVIDED_BYTES, layer_groups
+from tf_syncdist.propagation.layer_groups import layer_groups
+from tf_syncdist.propagation.link_speed import UNMEASURED
 from tf_syncdist.propagation.policies import FifoPropagation, NetworkPropagation, cutter
 from tf_syncdist.propagation.queue import IN_ORDER
 from tf_syncdist.propagation.slices import TensorSpec, without
@@ -31,7 +32,7 @@ def layout(plan):
 
 
 def test_a_small_model_is_one_group():
-    assert layer_groups([MAX_UNDIVIDED_BYTES // 2] * 2) == [range(2)]
+    assert layer_groups([UNMEASURED.undivided_bytes // 2] * 2) == [range(2)]
     assert layer_groups([]) == []
 
 

@@ -26,14 +26,13 @@ ALL: list[Propagation] = [
 NO_SIZES = [0, -1, True, False, 1.0, 50_000.0, "50000", float("nan")]
 
 
-@pytest.mark.parametrize("value", [*NO_SIZES, None, MAX_SLICE_ELEMENTS + 1])
+@pytest.mark.parametrize("value", [*NO_SIZES, MAX_SLICE_ELEMENTS + 1])
 def test_slices_have_a_number_of_elements(value: object) -> None:
     with pytest.raises(ValueError, match="`slice_elements` must be an int from 1 to") as error:
         PriorityPropagation(slice_elements=value)
     assert f"slice_elements={value!r}" in str(error.value)
-    if value is not None:
-        with pytest.raises(ValueError, match="`slice_elements` must be"):
-            FifoPropagation(slice_elements=value)
+    with pytest.raises(ValueError, match="`slice_elements` must be"):
+        FifoPropagation(slice_elements=value)
 
 
 @pytest.mark.parametrize("value", [*NO_SIZES, None, MAX_CREDIT_BYTES + 1])

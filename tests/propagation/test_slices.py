@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 
 from tf_syncdist.propagation import slices
+from tf_syncdist.propagation.link_speed import SLOWEST
 from tf_syncdist.propagation.slices import (
     ExchangePlan,
     Slice,
@@ -210,6 +211,6 @@ def test_large_tensors_lie_in_one_piece() -> None:
 def test_low_rank_factors_use_all_links_although_they_are_small() -> None:
     specs = [TensorSpec("float32", (2048, 4))]
     assert slices.plan_evenly(specs, 4).num_slices == (1, 0, 0, 0)
-    spread = slices.plan_evenly(specs, 4, is_compressed=True)
+    spread = slices.plan_evenly(specs, 4, link=SLOWEST)
     assert spread.nbytes == (8192,) * 4
     assert slices.without(spread, {0, 1}).nbytes == (0, 0, 16384, 16384)

@@ -3,7 +3,7 @@
 import gc
 import random
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from tf_syncdist import cutoff
@@ -12,6 +12,7 @@ from tf_syncdist.control.job_state import newest
 from tf_syncdist.control.quorum import may_take_over
 from tf_syncdist.cutoff.planning import CutoffPolicy, least_count
 from tf_syncdist.cutoff.policies.registry import serialize
+from tf_syncdist.propagation.link_speed import UNMEASURED, LinkSpeed
 from tf_syncdist.propagation.policies import MAX_CREDIT_BYTES
 from tf_syncdist.transport.session.session import Session, SessionConfig
 
@@ -65,6 +66,8 @@ class Settings(NamedTuple):
         timeout_seconds: The workers' timeout, after which they evict a hung one.
         policy: The cutoff policy, in place of `b` backup workers.
         staggered: Whether a layered worker computes between its two buckets.
+        times_links: Whether workers agree on the speed of their links. That takes further
+            messages, with which the seeds of earlier failures would no longer reproduce them.
     """
 
     faults: tuple[str, ...]
@@ -87,6 +90,7 @@ class Settings(NamedTuple):
     timeout_seconds: float = 600.0
     policy: CutoffPolicy | None = None
     staggered: bool = False
+    times_links: bool = False
 
     @property
     def min_contributors(self) -> int:
@@ -244,13 +248,16 @@ class Job:
 
     def open_session(self, host: Host, say: Callable[[str], None]) -> Session:
         """Connects a worker to the job."""
-        network, checks = self.network, self._checks
+        network, checks, settings = self.network, self._checks, self.settings
 
         class Known(Session):
             def _connect(self) -> None:
                 network.sessions[self.incarnation] = network.world.process, self
                 network.world.process.on_end.append(self._on_process_end)
                 super()._connect()
+
+            def _agree_on_speed(self, hosts: Sequence[int]) -> LinkSpeed:
+                return super()._agree_on_speed(hosts) if settings.times_links else UNMEASURED
 
             def _on_process_end(self) -> None:
                 is_killed = host.session is self and host.runs_done is None

@@ -26,6 +26,29 @@ def test_jobs_end_well(kind):
             assert not wrong, f"seed {seed}: {wrong}"
 
 
+def speeds_at_the_end(seed):
+    """Returns the link speeds that the workers know after a job with faults."""
+    job = Job(seed, drawn(seed)._replace(times_links=True))
+    speeds = set()
+    ended = job.ended
+
+    def record(host, program):
+        speeds.add(host.session._link_speed)
+        ended(host, program)
+
+    job.ended = record
+    wrong = job.run().wrong
+    assert not wrong, f"seed {seed}: {wrong}"
+    return speeds
+
+
+def test_restarted_and_late_workers_know_the_same_link_speed():
+    kinds = [kind for kind, (_, faults) in enumerate(DRAWS) if faults[0].startswith("kill_")]
+    found = [speeds_at_the_end(seed) for seed in kinds]
+    assert [len(speeds) for speeds in found] == [1] * len(kinds)
+    assert any(speed.bytes_per_second for speeds in found for speed in speeds)
+
+
 def test_the_schedule_changes_in_both_directions():
     result = Job(0, Settings(("jump_clock",), count=3, layered=True)).run()
     assert not result.wrong

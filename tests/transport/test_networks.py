@@ -128,6 +128,7 @@ def test_who_ends_its_program_still_asks_where_the_job_is(monkeypatch: pytest.Mo
         there = Standby(f"127.0.0.1:{closed.getsockname()[1]}", (0,))
         config = SessionConfig((there.address,), 0, 1, "", standbys=(there,))
         assert Scout(config).look([there.address] * 2) == ({}, {})
+        assert Scout(config).seconds_per_byte(there.address) is None
 
 
 # Names.

@@ -92,6 +92,14 @@ def test_a_large_message_takes_few_calls(pool, monkeypatch):
     assert calls.count(theirs._socket._batches) == 2
 
 
+def test_an_unknown_openssl_is_named_as_the_reason_for_the_slow_path(monkeypatch):
+    needs_batches()
+    assert not openssl.why_unavailable()
+    monkeypatch.setattr(openssl, "load", openssl.load.__wrapped__)
+    monkeypatch.setattr(openssl.ssl, "OPENSSL_VERSION", "OpenSSL 4.0.1")
+    assert openssl.why_unavailable().endswith("with OpenSSL 4.0.1")
+
+
 def test_the_payload_is_encrypted(connect):
     ours, theirs = connect()
     message = frame(1000)

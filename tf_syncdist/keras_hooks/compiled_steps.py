@@ -16,7 +16,7 @@ import tensorflow as tf
 
 from tf_syncdist.loss_weighting.counts_ahead import CountsAhead
 from tf_syncdist.loss_weighting.replica_weighting import ReplicaWeighting
-from tf_syncdist.propagation.layer_groups import MAX_UNDIVIDED_BYTES
+from tf_syncdist.propagation.link_speed import LinkSpeed
 from tf_syncdist.step.stages.segmented_call import call_in_segments
 from tf_syncdist.step.stages.update_marker import (
     MarkedUpdate,
@@ -131,11 +131,14 @@ def _take_over(model: keras.Model) -> None:
 
 
 def compiled(
-    model: keras.Model, train_step: Callable, weighting: ReplicaWeighting | None, overlaps: bool
+    model: keras.Model,
+    train_step: Callable,
+    weighting: ReplicaWeighting | None,
+    link: LinkSpeed | None,
 ) -> Callable:
     """Returns a replica's step in which XLA compiles all but the all-reduces and the update.
 
-    If it `overlaps` with communication, a step with large gradients is compiled in segments.
+    The step is compiled in segments if that pays on the `link`; `None` if nothing overlaps.
     `weighting` is `None` in the strategies that average models, whose replicas share no batch.
     """
 
@@ -155,10 +158,10 @@ def compiled(
         pairs = updates[-1].tensors_by_variable()
         dense = (variable for variable, tensors in pairs if len(tensors) == 1)
         dense_bytes = sum(v.shape.num_elements() * v.dtype.size for v in dense)
-        if overlaps and dense_bytes > MAX_UNDIVIDED_BYTES:
+        on_gpu = are_gpus(model.distribute_strategy.extended.worker_devices)
+        if link is not None and link.needs_segments(dense_bytes, on_gpu):
             tensors = filter(tf.is_tensor, tf.nest.flatten(arguments))
-            on_gpu = are_gpus(model.distribute_strategy.extended.worker_devices)
-            logs, gradients, weight = call_in_segments(traced, list(tensors), pairs, on_gpu)
+            logs, gradients, weight = call_in_segments(traced, list(tensors), pairs, on_gpu, link)
         else:
             logs, gradients, weight = traced(*arguments)
         if weighting is not None:

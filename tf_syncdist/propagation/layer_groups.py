@@ -5,30 +5,32 @@ Gradient buckets and XLA segments both follow these groups. No I/O or TensorFlow
 
 from collections.abc import Sequence
 
-# Up to this size, the cost of an all-reduce is in its messages, so it is not divided.
-MAX_UNDIVIDED_BYTES = 2 * 2**20
+from tf_syncdist.propagation.link_speed import UNMEASURED, LinkSpeed
+
 # After the backward pass, one group's upload and download remain. More groups cost CPU time.
 NUM_GROUPS = 12
-_MIN_GROUP_BYTES = 2**18
 # The next forward pass waits for the first group, which is therefore smaller by this factor.
 _FIRST_GROUP_DIVISOR = 4
 
 
-def group_bytes(total_bytes: int, num_groups: int = NUM_GROUPS) -> int:
+def group_bytes(total_bytes: int, num_groups: int, link: LinkSpeed) -> int:
     """Returns the size at which a group is full."""
-    return max(-(-total_bytes // num_groups), _MIN_GROUP_BYTES)
+    return max(-(-total_bytes // num_groups), link.min_group_bytes)
 
 
-def layer_groups(sizes: Sequence[int], num_groups: int = NUM_GROUPS) -> list[range]:
+def layer_groups(
+    sizes: Sequence[int], num_groups: int = NUM_GROUPS, link: LinkSpeed = UNMEASURED
+) -> list[range]:
     """Divides tensors into about `num_groups` consecutive groups; returns their index ranges.
 
     Args:
         sizes: The bytes of each tensor, in the order of the forward pass.
         num_groups: The number of groups for tensors of equal size, apart from the first two.
+        link: Decides how small a group may be.
     """
-    if sum(sizes) <= MAX_UNDIVIDED_BYTES:
+    if sum(sizes) <= link.undivided_bytes:
         return [range(len(sizes))] if sizes else []
-    full = group_bytes(sum(sizes), num_groups)
+    full = group_bytes(sum(sizes), num_groups, link)
     limit = full // _FIRST_GROUP_DIVISOR
     groups: list[range] = []
     start = filled = 0

@@ -5,7 +5,7 @@ import json
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from tf_syncdist.propagation.layer_groups import MAX_UNDIVIDED_BYTES
+from tf_syncdist.propagation.link_speed import SLOWEST, UNMEASURED, LinkSpeed
 from tf_syncdist.propagation.queue import IN_ORDER
 from tf_syncdist.propagation.slices import (
     MAX_SLICE_BYTES,
@@ -24,6 +24,7 @@ MAX_SLICE_ELEMENTS = 16 * 2**20
 MAX_CREDIT_BYTES = 2**30
 # An urgent slice waits for those that are in flight, so slices with priorities are smaller.
 _MIN_PRIORITIZED_SLICE_BYTES = 96 * 2**10
+_FLOAT32_BYTES = 4
 
 
 def _check(name: str, value: object, most: int, advice: str) -> None:
@@ -69,7 +70,8 @@ class PriorityPropagation:
 
     Args:
         slice_elements: Number of elements per slice. Larger slices cost less CPU time, but delay
-            high-priority slices for longer. Default: 50,000.
+            high-priority slices for longer. Default: `None`, for the paper's 50,000. Between hosts
+            with a faster link than 400 Mb/s, slices then grow with its speed, up to `credit_bytes`.
         credit_bytes: Maximum number of unacknowledged bytes in flight, behind which a high-priority
             slice has to wait. On high-latency networks, raise it to at least the bandwidth-delay
             product. Default: 512 KiB.
@@ -82,12 +84,13 @@ class PriorityPropagation:
         arXiv 1905.03960, section 4. The credit is that of Peng et al., ByteScheduler (SOSP 2019).
     """
 
-    slice_elements: int = 50_000
+    slice_elements: int | None = None
     credit_bytes: int = 512 * 2**10
 
     def __post_init__(self) -> None:
-        advice = "PriorityPropagation's default suits most networks."
-        _check("slice_elements", self.slice_elements, MAX_SLICE_ELEMENTS, advice)
+        if self.slice_elements is not None:
+            advice = "PriorityPropagation's default suits most networks."
+            _check("slice_elements", self.slice_elements, MAX_SLICE_ELEMENTS, advice)
         advice = "With less than a slice, every slice waits until the one before it has arrived."
         _check("credit_bytes", self.credit_bytes, MAX_CREDIT_BYTES, advice)
 
@@ -138,12 +141,14 @@ def cutter(
     num_workers: int,
     is_even: bool = False,
     is_compressed: bool = False,
+    link: Callable[[], LinkSpeed] = lambda: UNMEASURED,
 ) -> Callable[..., ExchangePlan]:
     """Returns the function that cuts the tensors of an exchange.
 
     It is given when the forward pass uses each first, if that is known; their own order stands for
-    it otherwise. `shards` returns over how many the slices are spread, once that is known. It
-    `is_even` if every worker's machine has a shard; see `plan_evenly`, also for `is_compressed`.
+    it otherwise. `shards` returns over how many the slices are spread, and `link` their speed, once
+    these are known. It `is_even` if every worker's machine has a shard; see `plan_evenly`. A job
+    that `is_compressed` with low rank has slow links, whatever a short measurement has found.
     The function's argument `layered` selects one of the schedules of `NetworkPropagation`.
     """
     # Only a connection with a credit sorts slices by their priorities.
@@ -151,37 +156,41 @@ def cutter(
 
     def in_large_buckets(specs: Sequence[TensorSpec]) -> ExchangePlan:
         if is_even and bucket_bytes is None:
-            return plan_evenly(specs, shards(), priority=in_order, is_compressed=is_compressed)
+            speed = SLOWEST if is_compressed else link()
+            return plan_evenly(specs, shards(), priority=in_order, link=speed)
         return plan(specs, bucket_bytes, shards(), num_workers, in_order)
 
     def by_layers(specs: Sequence[TensorSpec], priorities: Sequence[int] | None) -> ExchangePlan:
-        min_bytes = min_even_slice_bytes(shards())
+        min_bytes = min_even_slice_bytes(shards(), link())
         if in_order == IN_ORDER:
             min_bytes = min(min_bytes, _MIN_PRIORITIZED_SLICE_BYTES)
         max_bytes = MAX_SLICE_BYTES if is_even else fitting_bucket_bytes(specs, num_workers)
-        layered = plan_by_layers(specs, shards(), (min_bytes, max_bytes))
+        layered = plan_by_layers(specs, shards(), (min_bytes, max_bytes), link())
         return with_priorities(layered, priorities or [in_order] * len(specs))
 
     def cut(
         specs: Sequence[TensorSpec], priorities: Sequence[int] | None = None, layered: bool = True
     ) -> ExchangePlan:
         if isinstance(propagation, NetworkPropagation):
-            if layered and is_divided(specs):
+            if layered and is_divided(specs, link()):
                 return by_layers(specs, priorities)
             return in_large_buckets(specs)
+        elements = propagation.slice_elements
+        if elements is None and isinstance(propagation, PriorityPropagation):
+            elements = link().priority_slice_bytes(propagation.credit_bytes) // _FLOAT32_BYTES
         is_fifo = isinstance(propagation, AutoPropagation) and priorities is None
-        if propagation.slice_elements is None or is_fifo:
+        if elements is None or is_fifo:
             return in_large_buckets(specs)
         if priorities is None:
             priorities = range(len(specs))
-        return plan_by_priority(specs, priorities, propagation.slice_elements, shards())
+        return plan_by_priority(specs, priorities, elements, shards())
 
     return cut
 
 
-def is_divided(specs: Sequence[TensorSpec]) -> bool:
+def is_divided(specs: Sequence[TensorSpec], link: LinkSpeed) -> bool:
     """Returns whether `NetworkPropagation` sends an all-reduce in several groups of layers."""
-    return sum(spec.nbytes for spec in specs if not spec.by_rows) > MAX_UNDIVIDED_BYTES
+    return sum(spec.nbytes for spec in specs if not spec.by_rows) > link.undivided_bytes
 
 
 def serialize(propagation: Propagation) -> str:

@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from tf_syncdist.hashing import stable_hash
 from tf_syncdist.propagation.layer_groups import NUM_GROUPS, group_bytes, layer_groups
+from tf_syncdist.propagation.link_speed import UNMEASURED, LinkSpeed
 
 
 class TensorSpec(NamedTuple):
@@ -73,7 +74,7 @@ class ExchangePlan(NamedTuple):
             aside.
         layout: Fingerprint of the tensors; equal on workers that may be summed.
         is_even: Whether every bucket has equally much on each shard.
-        is_compressed: Whether the job has low-rank compression; see `plan_evenly`.
+        link: The speed for which an even plan was made.
         slice_bytes: The limits that `plan_by_layers` was given; `None` in other plans.
     """
 
@@ -83,7 +84,7 @@ class ExchangePlan(NamedTuple):
     layout: int
     specs: tuple[TensorSpec, ...]
     is_even: bool = False
-    is_compressed: bool = False
+    link: LinkSpeed = UNMEASURED
     slice_bytes: tuple[int, int] | None = None
 
     @property
@@ -116,11 +117,9 @@ MAX_SLICE_BYTES = 16 * 2**20
 # Where every machine has a shard, buckets are a part of the whole, but not small, and slices as
 # large as possible: between two of them a link has nothing to do.
 _EVEN_BUCKETS, _LEAST_EVEN_BYTES = 4, 16 * 2**20
-_LEAST_EVEN_SLICE_BYTES = 2**18
 # With many shards, buckets grow until their slices have this size. In a smaller slice, the message
 # costs an aggregator about as much as the bytes.
 _EFFICIENT_SLICE_BYTES = 2**19
-_MIN_COMPRESSED_SLICE_BYTES = 2**13
 # With many shards, `plan_by_layers` makes fewer buckets, to stay near this number of slices.
 _LAYERED_SLICES = 64
 # A bucket of this size is spread over all shards, however many there are.
@@ -170,9 +169,9 @@ def plan(
     )
 
 
-def min_even_slice_bytes(num_shards: int) -> int:
+def min_even_slice_bytes(num_shards: int, link: LinkSpeed) -> int:
     """Returns the size below which `plan_evenly` does not cut a bucket."""
-    return min(_LEAST_EVEN_SLICE_BYTES, _FULLY_SPREAD_BYTES // num_shards)
+    return min(link.min_slice_bytes, _FULLY_SPREAD_BYTES // num_shards)
 
 
 def plan_evenly(
@@ -180,15 +179,15 @@ def plan_evenly(
     num_shards: int,
     idle: Collection[int] = (),
     priority: int = 0,
-    is_compressed: bool = False,
+    link: LinkSpeed = UNMEASURED,
 ) -> ExchangePlan:
     """Gives every shard an equal part of each bucket, where each worker's machine has a shard.
 
     All links then carry equally much at any time, as with reduce-scatter and all-gather.
-    A small bucket goes to fewer shards, to save messages. But a job with low-rank compression
-    (`is_compressed`) has slow links, on which even its small buckets are worth spreading.
+    A small bucket goes to fewer shards, to save messages. The slower the `link`, the smaller the
+    buckets that are worth spreading.
     """
-    min_bytes = _MIN_COMPRESSED_SLICE_BYTES if is_compressed else min_even_slice_bytes(num_shards)
+    min_bytes = min_even_slice_bytes(num_shards, link)
     total = sum(s.nbytes for s in specs if not s.by_rows)
     spread = _Spread(specs, num_shards, idle)
     busy = max(1, num_shards - len(idle))
@@ -200,13 +199,14 @@ def plan_evenly(
         count = max(1, min(count, nbytes // min_bytes))
         each = -(-nbytes // (count * _ALIGNMENT)) * _ALIGNMENT
         buckets.append(spread.cut(tensors, each, priority))
-    return spread.plan(buckets)._replace(is_even=True, is_compressed=is_compressed)
+    return spread.plan(buckets)._replace(is_even=True, link=link)
 
 
 def plan_by_layers(
     specs: Sequence[TensorSpec],
     num_shards: int,
     slice_bytes: tuple[int, int],
+    link: LinkSpeed,
     idle: Collection[int] = (),
 ) -> ExchangePlan:
     """Makes a bucket of each group of layers, so that transfer overlaps with computation.
@@ -220,17 +220,17 @@ def plan_by_layers(
     busy = max(1, num_shards - len(idle))
     min_bytes, max_bytes = slice_bytes
     # A group may exceed its size by a half without needing more slices.
-    max_bytes = min(max_bytes, 3 * group_bytes(sum(sizes), num_groups) // (2 * busy))
+    max_bytes = min(max_bytes, 3 * group_bytes(sum(sizes), num_groups, link) // (2 * busy))
     spread = _Spread(specs, num_shards, idle)
     buckets = []
-    for group in reversed(layer_groups(sizes, num_groups)):
+    for group in reversed(layer_groups(sizes, num_groups, link)):
         for tensors in _fused(specs, math.inf, group):
             nbytes = sum(specs[t].nbytes for t in tensors)
             count = busy * max(1, -(-nbytes // (busy * max_bytes)))
             count = max(1, min(count, nbytes // min_bytes))
             each = -(-nbytes // (count * _ALIGNMENT)) * _ALIGNMENT
             buckets.append(spread.cut(tensors, each, priority=0))
-    return spread.plan(buckets)._replace(is_even=True, slice_bytes=slice_bytes)
+    return spread.plan(buckets)._replace(is_even=True, link=link, slice_bytes=slice_bytes)
 
 
 def with_priorities(plan: ExchangePlan, priorities: Sequence[int]) -> ExchangePlan:
@@ -284,7 +284,7 @@ def without(plan: ExchangePlan, idle: Collection[int]) -> ExchangePlan:
     Buckets have the same tensors, and slices too, unless each bucket is spread evenly.
     """
     if plan.slice_bytes:
-        moved = plan_by_layers(plan.specs, len(plan.num_slices), plan.slice_bytes, idle)
+        moved = plan_by_layers(plan.specs, len(plan.num_slices), plan.slice_bytes, plan.link, idle)
         priorities = {t: s.priority for b in plan.buckets for s in b.slices for t in b.tensors}
         moved = with_priorities(moved, [priorities.get(t, 0) for t in range(len(plan.specs))])
         by_tensors = {bucket.tensors: bucket for bucket in moved.buckets}
@@ -292,7 +292,7 @@ def without(plan: ExchangePlan, idle: Collection[int]) -> ExchangePlan:
     if plan.is_even:
         # All slices have the same one.
         priority = max((part.priority for part in plan.slices), default=0)
-        return plan_evenly(plan.specs, len(plan.num_slices), idle, priority, plan.is_compressed)
+        return plan_evenly(plan.specs, len(plan.num_slices), idle, priority, plan.link)
     spread = _Spread(plan.specs, len(plan.num_slices), idle)
     return spread.plan(b._replace(slices=tuple(map(spread.place, b.slices))) for b in plan.buckets)
 

@@ -133,7 +133,7 @@ class DeferredUpdate:
             return None
         if not all(v.shape.is_fully_defined() for v in wire):
             self.refuse("the shape of a gradient is not known")
-        elif not (self._is_requested or policies.is_divided(table_rows.specs_of(wire))):
+        elif not (self._is_requested or self._is_divided(wire)):
             self.refuse(SMALL_GRADIENTS)
         if self.why_not:
             return None
@@ -146,6 +146,10 @@ class DeferredUpdate:
         ]
         self._held = [table_rows.values_of(stand_in) for stand_in in stand_ins]
         return stand_ins
+
+    def _is_divided(self, wire: Sequence) -> bool:
+        link = self._controller.all_reduces.plans.link()
+        return policies.is_divided(table_rows.specs_of(wire), link)
 
     def takes(self, gradients: Sequence[tf.Tensor]) -> bool:
         """Returns whether these are all of the placeholders from `hold`, unchanged."""

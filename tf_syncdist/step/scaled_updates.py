@@ -13,7 +13,7 @@ from typing import Any
 import keras
 import tensorflow as tf
 
-from tf_syncdist.propagation.layer_groups import MAX_UNDIVIDED_BYTES
+from tf_syncdist.propagation.link_speed import UNMEASURED
 from tf_syncdist.step import clipping
 from tf_syncdist.step.step_tracing import StepTracer
 from tf_syncdist.tf_internals import optimizer_adapter
@@ -58,4 +58,4 @@ def _applies(tracer: StepTracer, inner: Any, variables: Sequence[Any]) -> bool:
         for v in variables
     )
     nbytes = sum(4 * tf.TensorShape(v.shape).num_elements() for v in variables)
-    return is_plain and nbytes > MAX_UNDIVIDED_BYTES
+    return is_plain and nbytes > UNMEASURED.undivided_bytes

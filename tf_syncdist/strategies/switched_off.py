@@ -16,6 +16,7 @@ from tf_syncdist.step.deferred_update_graph import SMALL_GRADIENTS
 from tf_syncdist.step.traced_step import TracedStep
 from tf_syncdist.strategies.replica_input.input_advice import describe_repeated
 from tf_syncdist.strategies.replica_options import ReplicaOptions
+from tf_syncdist.transport.wire import openssl
 from tf_syncdist.worker.worker import Worker
 
 _EAGER = "the step runs eagerly"
@@ -28,6 +29,7 @@ class Optimization(enum.Enum):
     DEFERRAL = "deferred updates"
     DIVIDED_INPUT = "divided input"
     PREFETCHING = "prefetching to the GPU"
+    FAST_TLS = "the fast path for TLS"
 
 
 def line(reasons: Mapping[Optimization, str]) -> str:
@@ -93,6 +95,8 @@ class SwitchedOff:
         if options.uses_network:
             why = of_step.get(Optimization.OVERLAP, "")
             reasons[Optimization.OVERLAP] = options.why_no_overlap or why
+            if self._worker.session.config.credentials.uses_tls:
+                reasons[Optimization.FAST_TLS] = openssl.why_unavailable()
         if options.uses_network or options.is_prioritized:
             why = options.why_not_deferred or of_step.get(Optimization.DEFERRAL, why_not_deferred)
             reasons[Optimization.DEFERRAL] = "" if why == SMALL_GRADIENTS else why
@@ -109,7 +113,7 @@ class SwitchedOff:
 
     def _why_no_overlap(self, step: TracedStep) -> str:
         """Returns why a step's gradients all become available at once, if they are large."""
-        large = [number for number, plan in step.plans.items() if is_divided(plan.specs)]
+        large = [n for n, plan in step.plans.items() if is_divided(plan.specs, plan.link)]
         if not large:
             return ""
         if any("Cond" in graph for number in large for graph in step.exchanges[number]):

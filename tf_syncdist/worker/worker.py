@@ -133,6 +133,7 @@ class Worker:
             workers,
             session.config.on_hosts,
             is_compressed,
+            session.link_speed,
         )
         self.controller = make_controller(session, state, cut, self._before_step, say, **options)
         self.common_state = state

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Sequence
 
+from tf_syncdist.propagation.link_speed import UNMEASURED, LinkSpeed
 from tf_syncdist.propagation.slices import ExchangePlan, TensorSpec
 from tf_syncdist.step.runtime.step_machine import Step
 from tf_syncdist.step.runtime.step_reports import StepReports
@@ -28,6 +29,14 @@ class BucketPlans:
         self._session, self._cut, self._reports = session, cut, reports
         self._plans: dict[tuple, ExchangePlan] = {}
         self._large_buckets: dict[tuple, ExchangePlan | None] = {}
+
+    def link(self) -> LinkSpeed:
+        """Returns the speed that the plans assume. The first call may wait for all workers."""
+        return self._session.link_speed()
+
+    def link_for_compiling(self) -> LinkSpeed:
+        """Like `link`, but not measured if the rounding must not depend on a measurement."""
+        return UNMEASURED if self._session.config.deterministic else self.link()
 
     def of(
         self, specs: Sequence[TensorSpec], priorities: Sequence[int] | None = None

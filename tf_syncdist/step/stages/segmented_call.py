@@ -11,6 +11,7 @@ from typing import Any
 import tensorflow as tf
 
 from tf_syncdist.propagation.layer_groups import layer_groups
+from tf_syncdist.propagation.link_speed import UNMEASURED, LinkSpeed
 from tf_syncdist.step.stages import shape_values
 from tf_syncdist.step.stages.segment_plan import LayerGroup, Node, assign_segments
 from tf_syncdist.step.stages.step_cutter import StepCutter
@@ -34,6 +35,7 @@ def call_in_segments(
     arguments: Sequence[tf.Tensor],
     gradients: Sequence[tuple[tf.Variable, Sequence[tf.Tensor]]],
     on_gpu: bool = False,
+    link: LinkSpeed = UNMEASURED,
 ) -> Any:
     """Emits the equivalent of a call of `traced`, in which gradients are ready early.
 
@@ -42,12 +44,13 @@ def call_in_segments(
         arguments: Its flat tensor arguments.
         gradients: Each trained variable, with the tensors of `traced` that hold its gradient.
         on_gpu: Whether to keep shapes from passing through the host; see `shape_values.py`.
+        link: Decides how small a group of layers may be.
     """
     cutter = StepCutter(traced)
     graph, outputs = cutter.graph, cutter.returned
     operations, copied = _operations(cutter)
     numbers = {op.name: number for number, op in enumerate(operations)}
-    groups = _groups(graph, gradients, numbers, copied)
+    groups = _groups(graph, gradients, numbers, copied, link)
     nodes = _nodes(operations, numbers)
     segments = assign_segments(nodes, groups)
     for number, (op, node) in enumerate(zip(operations, nodes, strict=True)):
@@ -149,6 +152,7 @@ def _groups(
     gradients: Sequence[tuple[tf.Variable, Sequence[tf.Tensor]]],
     numbers: Mapping[str, int],
     copied: Mapping[str, tf.Operation],
+    link: LinkSpeed,
 ) -> list[LayerGroup]:
     """Groups the variables as their gradients' buckets do, and sorts the groups by first use."""
     handles = graph_effects.handles_of(graph, [variable for variable, _ in gradients])
@@ -161,7 +165,7 @@ def _groups(
     # A sparse gradient has two tensors, and a bucket of its own.
     sizes = [v.shape.num_elements() * v.dtype.size * (len(parts) == 1) for v, parts in gradients]
     groups = []
-    for members in layer_groups(sizes):
+    for members in layer_groups(sizes, link=link):
         pairs = [gradients[index] for index in members]
         makers = (tensor.op.name for _, parts in pairs for tensor in parts)
         groups.append(

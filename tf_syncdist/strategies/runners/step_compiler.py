@@ -30,7 +30,10 @@ class StepCompiler:
         communicates = weighting is not None and weighting.planned.plan.all_reduces_in_step
         if request.call is None or not self.decide(request, communicates):
             return step
-        return compiled_steps.compiled(request.call.model, step, weighting, self._overlaps)
+        link = None
+        if self._overlaps and self._worker.has_rounds:
+            link = self._worker.controller.all_reduces.plans.link_for_compiling()
+        return compiled_steps.compiled(request.call.model, step, weighting, link)
 
     def decide(self, request: StepRequest, communicates: bool) -> bool:
         """Returns whether to compile a step. If that would fail, disables XLA for its model.

@@ -45,6 +45,12 @@ def measured_by(worker: int, num_standbys: int) -> list[int]:
     return sorted((worker * count + i) % candidates for i in range(count))
 
 
+def timed_links(hosts: Sequence[int]) -> list[tuple[int, int]]:
+    """Returns pairs of a source and a target that cover all hosts, but hardly share any."""
+    targets = [*hosts[1:], hosts[0]] if len(hosts) > 1 else []
+    return list(zip(hosts[::2], targets[::2], strict=False))
+
+
 class ProbeSchedule:
     """Chooses the standbys for each periodic probe.
 

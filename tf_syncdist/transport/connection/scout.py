@@ -27,6 +27,8 @@ _PADDING = bytes(2**19)
 _MEASURE_SECONDS = 10.0
 # Number of times that a slow measurement is repeated, in case a CPU was briefly busy.
 _MORE_LOOKS = 2
+# To measure a link's speed, probes grow until one takes long enough to outweigh its fixed costs.
+_SPEED_PROBE_BYTES, _SPEED_PROBE_SECONDS = (2**17, 2**19, 2**21, 2**22), 0.01
 
 
 class Scout:
@@ -129,6 +131,26 @@ class Scout:
         """Returns the shortest time of several bandwidth probes to one service, in seconds."""
         return min(self._measure(address) for _ in range(1 + _MORE_LOOKS))
 
+    def seconds_per_byte(self, address: str) -> float | None:
+        """Returns the inverse speed of probes to a service; `None` if that is unreachable."""
+        try:
+            with self._credentials.channel(address) as channel:
+                self._connect(channel, address)
+                round_trip = self._time(channel, b"")
+                for nbytes in _SPEED_PROBE_BYTES:
+                    seconds = math.inf
+                    for _ in range(1 + _MORE_LOOKS):
+                        seconds = min(seconds, self._time(channel, bytes(nbytes)))
+                        if seconds - round_trip < _SPEED_PROBE_SECONDS:
+                            break
+                    # A busy CPU may have delayed the first empty probe.
+                    round_trip = min(round_trip, self._time(channel, b""))
+                    if seconds - round_trip >= _SPEED_PROBE_SECONDS:
+                        break
+                return max(0.0, seconds - round_trip) / nbytes
+        except grpc.RpcError, ValueError, OSError:
+            return None
+
     def _ask(self, address: str, is_over: bool) -> pb.BeatReply | None:
         # The request has no incarnation, so the aggregator does not count it as a heartbeat.
         request = pb.BeatRequest(worker=self._worker, is_over=is_over, job_seed=self.job_seed)
@@ -156,12 +178,14 @@ class Scout:
         try:
             with self._credentials.channel(address) as channel:
                 self._connect(channel, address)
-                began = time.monotonic()
-                padded = pb.BeatRequest(padding=_PADDING)
-                beat(channel, self._credentials, padded, _MEASURE_SECONDS)
-                return time.monotonic() - began
+                return self._time(channel, _PADDING)
         except grpc.RpcError, ValueError, OSError:
             return math.inf
+
+    def _time(self, channel: grpc.Channel, padding: bytes) -> float:
+        began = time.monotonic()
+        beat(channel, self._credentials, pb.BeatRequest(padding=padding), _MEASURE_SECONDS)
+        return time.monotonic() - began
 
     def _connect(self, channel: grpc.Channel, address: str) -> None:
         """Establishes a channel. An aggregator that is only slow gets a second, longer attempt."""

@@ -134,7 +134,7 @@ class LocalSumsClient(SessionPart):
         Returns `None` if the caller must send the slice directly.
         """
         # With many shards, slices are smaller although the links carry as much.
-        min_bytes = min(_LEAST_BYTES, min_even_slice_bytes(len(self._link.shards)))
+        min_bytes = min(_LEAST_BYTES, min_even_slice_bytes(len(self._link.shards), plan.link))
         is_worth_it = part.nbytes >= min_bytes and part.dtype in _DTYPES
         if not self._link.shards[part.shard].has_neighbours or not is_worth_it:
             return None

@@ -10,6 +10,8 @@ import numpy as np
 from tf_syncdist.cluster import departures, failed_tasks
 from tf_syncdist.control.shard_config import MAX_SHARDS
 from tf_syncdist.errors import WaitTimeoutError
+from tf_syncdist.propagation import link_speed
+from tf_syncdist.propagation.link_speed import UNMEASURED, LinkSpeed
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.collectives.description import Collective
 from tf_syncdist.transport.collectives.reductions import Combination
@@ -44,6 +46,7 @@ _MAX_WATCHED = 16
 _HANDOVER_SECONDS = 2.0
 
 _LINK_SURVEY = Collective("link survey", pb.WAIT_FOR_ALL, pinned=1)
+_LINK_TIMING = Collective("link timing", pb.WAIT_FOR_ALL, pinned=1)
 _RESIGNATION = Collective("resignation of worker 0", pb.WAIT_FOR_NONE, pinned=1).at(None)
 
 
@@ -78,6 +81,7 @@ class Session(Reconnecting):
         self.left_at: dict[int, int] = {}
         self._all_gone = self._is_spread = False
         self._finished: set[int] = set()
+        self._link_speed = UNMEASURED
         # On a new stream, they say again what is needed in this order.
         self.shares = ExcludedShards(self) if config.can_move else None
         self.exchanges = exchanges = ExchangesClient(self, self.shares)
@@ -170,6 +174,8 @@ class Session(Reconnecting):
         is_reached, is_slow, voters = self._survey_links()
         added, idle, behind = [], [], [0] * bool(is_slow[0])
         hosts = [0, *(s for s in range(1, len(is_reached)) if is_reached[s])][:MAX_SHARDS]
+        # All workers have just met, so none is tracing while its host answers the probes.
+        self._link_speed = self._agree_on_speed(hosts)
         with self.changed:
             terms = self.job_state.message.terms
             for standby in hosts[1:]:
@@ -186,6 +192,11 @@ class Session(Reconnecting):
         self._begin_shares(hosts, idle, behind)
         self._is_spread = True
         return len(self.shards)
+
+    def link_speed(self) -> LinkSpeed:
+        """Returns the same on all workers, also after restarts; waits like `spread` at first."""
+        self.spread()
+        return self._link_speed
 
     def _begin_shares(self, hosts: Sequence[int], idle: Iterable[int], thin: Iterable[int]) -> None:
         for standby in hosts:
@@ -217,6 +228,29 @@ class Session(Reconnecting):
         is_reached = (tried > 0) & (reached == tried)
         is_slow = (tried > 0) & (2 * slow >= tried)
         return is_reached.tolist(), is_slow.tolist(), set(found.workers)
+
+    def _agree_on_speed(self, hosts: Sequence[int]) -> LinkSpeed:
+        """Returns the speed of the slowest link between the hosts with these standbys."""
+        timing = _LINK_TIMING.at(self.exchanges.finished, 0)
+        own = 0.0 if self.collectives.has_result(timing) else self._time_own_link(hosts)
+        found = self.collectives.reduce(timing, [(Combination.LARGEST, np.float64(own))])
+        slowest = float(found.values[0])
+        return LinkSpeed.rounded(slowest) if slowest else UNMEASURED
+
+    def _time_own_link(self, hosts: Sequence[int]) -> float:
+        """Returns the seconds per byte to a peer; 0 if this worker does not measure any."""
+        config = self.config
+        for source, target in probe_plan.timed_links(hosts):
+            own, peer = config.standbys[source], config.standbys[target]
+            if config.worker == min(own.workers, default=None):
+                to_peer = self.scout.seconds_per_byte(peer.address)
+                within_host = self.scout.seconds_per_byte(own.address)
+                if to_peer is None or within_host is None:
+                    return 0.0
+                # Probes bypass an emulated limit.
+                emulated = 8e-9 / config.limit_gbps if config.limit_gbps else 0.0
+                return max(link_speed.seconds_per_byte(to_peer, within_host), emulated)
+        return 0.0
 
     def resign(self) -> None:
         """Leaves the job, and any role as its chief, although this worker's aggregator stays."""

@@ -7,6 +7,7 @@ CPython stores the connection's `SSL *`, so unknown interpreters are not support
 import _ssl
 import ctypes
 import functools
+import platform
 import ssl
 import sys
 import weakref
@@ -59,6 +60,12 @@ def load() -> ctypes.CDLL | None:
     except AttributeError, OSError:
         return None
     return library if library.OpenSSL_version_num() == ssl.OPENSSL_VERSION_NUMBER else None
+
+
+def why_unavailable() -> str:
+    """Returns why `load` fails, as a clause; empty if it does not."""
+    python = f"{platform.python_implementation()} {platform.python_version()}"
+    return "" if load() else f"it does not support this {python} with {ssl.OPENSSL_VERSION}"
 
 
 class NativeConnection(NamedTuple):
