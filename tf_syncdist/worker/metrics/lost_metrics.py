@@ -6,15 +6,19 @@ from tf_syncdist.transport.session.session import Session
 
 
 class LostMetrics:
-    """Compares the job's members at a metric reduction with those at the first step before it."""
+    """Compares the job's members at a metric reduction with those that had a share before it."""
 
     def __init__(self, session: Session, log: Callable[[str], None]) -> None:
         self._session, self._log = session, log
         self._initial: dict[int, int] = {}
+        self._shares: tuple[int, ...] = ()
 
     def begin_step(self) -> None:
-        if not self._initial:
-            self._initial = self._incarnations()
+        shares = self._session.worker_shares
+        if not self._initial or shares != self._shares:
+            # A worker without a share computes no examples, so it has no metrics to lose.
+            computing = {w: i for w, i in self._incarnations().items() if not shares or shares[w]}
+            self._initial, self._shares = computing | self._initial, shares
 
     def warn(self, contributors: Collection[int], uses_first_only: bool) -> None:
         """Warns if a member has been restarted, or has left without contributing its metrics.
