@@ -1,11 +1,13 @@
 """Results stay within their disk budget, and a dropped one is never served in part."""
 
+import threading
 import time
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tf_syncdist.worker import result_file
 from tf_syncdist.worker.result_file import BUDGET_VARIABLE, ResultFile, budget_bytes
 
 
@@ -33,6 +35,21 @@ def test_a_large_result_is_pending_until_it_is_written_as_it_was():
         assert time.monotonic() < deadline
         time.sleep(0.001)
     assert [file.read(fit, 2**24 - 2, 9) for fit in (0, 1)] == [(b"aa", 2**24), (b"ab", 2**24)]
+    file.close()
+
+
+def test_a_disk_that_hangs_blocks_neither_the_next_fit_nor_the_exit(monkeypatch):
+    responds, losses, usage = threading.Event(), [], result_file.shutil.disk_usage
+    monkeypatch.setattr(result_file.shutil, "disk_usage", lambda p: responds.wait(60) and usage(p))
+    monkeypatch.setattr(result_file, "_WRITE_SECONDS", 0.01)
+    file = ResultFile(2**30, losses.append)
+    for fit in (0, 1):
+        file.add(fit, [memoryview(bytes(2**24))])
+    file.close()
+    assert file.is_pending(0) and not file.is_pending(1)
+    assert losses == ["a write to a temporary file has taken over 0.01 s"]
+    monkeypatch.setattr(result_file, "_WRITE_SECONDS", 60.0)
+    responds.set()
     file.close()
 
 

@@ -18,6 +18,8 @@ _DEFAULT_GIB = 8.0
 _MAX_FRACTION_OF_FREE_SPACE = 0.25
 # A larger result is written in the background.
 _MAX_FOREGROUND_BYTES = 2**23
+# How long the next `fit`, or the exit, waits for such a write.
+_WRITE_SECONDS = 300.0
 
 
 def budget_bytes() -> int:
@@ -70,7 +72,9 @@ class ResultFile:
 
     def add(self, fit: int, buffers: Sequence[memoryview]) -> None:
         """Stores a result if it fits, after the previous one. Read-only buffers must not change."""
-        self._await_writer()
+        if not self._await_writer():
+            self._on_loss(f"a write to a temporary file has taken over {_WRITE_SECONDS:g} s")
+            return
         self._unwritten = fit
         if sum(buffer.nbytes for buffer in buffers) > _MAX_FOREGROUND_BYTES:
             fixed = [one if one.readonly else memoryview(one.tobytes()) for one in buffers]
@@ -81,9 +85,12 @@ class ResultFile:
                 return
         self._store(fit, buffers)
 
-    def _await_writer(self) -> None:
-        if self._writer is not None and self._writer.is_alive():
-            self._writer.join()
+    def _await_writer(self) -> bool:
+        """Returns whether the background write, if any, has ended in time."""
+        if self._writer is None or not self._writer.is_alive():
+            return True
+        self._writer.join(_WRITE_SECONDS)
+        return not self._writer.is_alive()
 
     def _store(self, fit: int, buffers: Sequence[memoryview]) -> None:
         try:
@@ -127,7 +134,9 @@ class ResultFile:
             return os.pread(self._file.fileno(), len(chunk), chunk.start), len(extent)
 
     def close(self) -> None:
-        self._await_writer()
+        if not self._await_writer():
+            # Closing would block too. The system frees the file when the process ends.
+            return
         with self._lock, contextlib.suppress(OSError):
             file, self._file, self._extents = self._file, None, {}
             if file is not None:
