@@ -70,8 +70,8 @@ class PriorityPropagation:
 
     Args:
         slice_elements: Number of elements per slice. Larger slices cost less CPU time, but delay
-            high-priority slices for longer. Default: `None`, for the paper's 50,000. Between hosts
-            with a faster link than 400 Mb/s, slices then grow with its speed, up to `credit_bytes`.
+            high-priority slices for longer. Default: `None`, for the paper's 50,000. If the link
+            between hosts exceeds about 400 Mb/s, slices grow with its speed, up to `credit_bytes`.
         credit_bytes: Maximum number of unacknowledged bytes in flight, behind which a high-priority
             slice has to wait. On high-latency networks, raise it to at least the bandwidth-delay
             product. Default: 512 KiB.

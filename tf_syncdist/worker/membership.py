@@ -185,11 +185,10 @@ class Membership:
         self._final_report = report or self.report
 
     def _announce_sigterm(self) -> None:
-        # Whoever ends a job may send the signal to the service as well.
+        # A scheduler or the launcher may send SIGTERM to the aggregator too.
         self._aggregator.stop_restarting()
         if self._has_joined:
-            # A warning, most often: the machine is needed for something else.
-            # After Ctrl-C, it comes from the launcher instead.
+            # SIGTERM usually means a preemption, unless the launcher sends it after Ctrl-C.
             self._say_goodbye(_REASONS[self.interrupted or signal.SIGTERM])
 
     def _interrupted(self, number: signal.Signals) -> None:

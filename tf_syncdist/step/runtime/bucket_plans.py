@@ -35,7 +35,7 @@ class BucketPlans:
         return self._session.link_speed()
 
     def link_for_compiling(self) -> LinkSpeed:
-        """Like `link`, but not measured if the rounding must not depend on a measurement."""
+        """Like `link`, but a deterministic job ignores the speed: segments change rounding."""
         return UNMEASURED if self._session.config.deterministic else self.link()
 
     def of(

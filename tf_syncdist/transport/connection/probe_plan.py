@@ -46,7 +46,7 @@ def measured_by(worker: int, num_standbys: int) -> list[int]:
 
 
 def timed_links(hosts: Sequence[int]) -> list[tuple[int, int]]:
-    """Returns pairs of a source and a target that cover all hosts, but hardly share any."""
+    """Pairs each host with a neighbor. With an odd count, the first host is in two pairs."""
     targets = [*hosts[1:], hosts[0]] if len(hosts) > 1 else []
     return list(zip(hosts[::2], targets[::2], strict=False))
 

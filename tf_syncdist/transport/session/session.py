@@ -194,7 +194,7 @@ class Session(Reconnecting):
         return len(self.shards)
 
     def link_speed(self) -> LinkSpeed:
-        """Returns the same on all workers, also after restarts; waits like `spread` at first."""
+        """Returns the speed on which all workers have agreed; the first call waits for them."""
         self.spread()
         return self._link_speed
 
