@@ -78,6 +78,12 @@ def test_a_worker_that_has_become_slow_is_awaited_so_that_its_share_can_shrink()
     assert play(limit, np.tile([1, 1, 1, 20.0], (10, 1)))[1] == 2
 
 
+def test_a_slow_worker_does_not_make_the_job_wait_for_later_pauses():
+    pauses = np.array(([[1.0] * WORKERS] * 15 + [[1, 1, 4.5, 1]]) * 20)
+    limit = learned(np.tile([1, 1, 1, 2.5], (30, 1)))
+    assert play(limit, pauses)[1] >= 15
+
+
 def test_a_compilation_is_risked_only_after_waiting_has_lost_as_much():
     limit = learned(np.ones((20, WORKERS)))
     limit.compile_seconds = [25.0] * WORKERS

@@ -108,7 +108,10 @@ class PauseLimit:
             self._used.add(shares)
             self._regret = 0.0
         times = self._slices.setdefault(key, _Arrivals(now, now))
-        self._round_gap, times.latest = max(self._round_gap, now - times.latest), now
+        # No limit cuts off a worker that is as slow as usual, so its gap must not raise the limit.
+        if now - times.first > self._usual_delay(worker):
+            self._round_gap = max(self._round_gap, now - times.latest)
+        times.latest = now
         self._round_delays[worker] = max(self._round_delays.get(worker, 0.0), now - times.first)
 
     def deadline(
@@ -120,8 +123,7 @@ class PauseLimit:
             return math.inf
         if not (awaited := {*missing}.difference(self._cut_off)):
             return -math.inf
-        # A worker that is late twice in a row is slow, and must be measured to get less.
-        usual = times.first + _MARGIN * max(min(self._delays[worker]) for worker in awaited)
+        usual = times.first + max(map(self._usual_delay, awaited))
         compiles = self._compile_cost(restricted(shares, arrived, self._count))
         return max(usual, times.latest + self.seconds + max(compiles - self._regret, 0.0))
 
@@ -150,6 +152,10 @@ class PauseLimit:
                 self._regret += max(self._round_gap - self.seconds, 0.0)
                 self._add_gap(self._round_gap)
         self._slices, self._round_delays, self._round_gap, self._is_typical = {}, {}, 0.0, True
+
+    def _usual_delay(self, worker: int) -> float:
+        """A worker that is late twice in a row is slow, and must be measured to get less."""
+        return _MARGIN * min(self._delays[worker])
 
     def _add_gap(self, seconds: float) -> None:
         self._gaps.append(seconds)
