@@ -20,7 +20,8 @@ pytestmark = [pytest.mark.timeout(560), pytest.mark.parametrize("name", JOBS)]
 
 
 def test_two_fit_calls_trace_the_step_once_unless_it_has_custom_code(jobs, name):
-    assert jobs[name].common("traces") == (2 if "size" in JOBS[name]["arguments"] else 1)
+    is_custom = "size" in JOBS[name]["arguments"]
+    assert jobs[name].common("static") == ([True, False] if is_custom else [False])
     assert jobs[name].common("share_choices") == (3 if name == "new_shares" else 0)
     assert jobs[name].common("weights_sha256")
 

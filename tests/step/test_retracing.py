@@ -16,6 +16,7 @@ CASES = {
         "squeezed_loss",
         "branches_on_size",
         "changed_unreadable",
+        "long_fit",
         "chief_traces_prediction",
         "gradient_needs_size",
         "independent_functions",

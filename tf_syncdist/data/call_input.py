@@ -26,6 +26,7 @@ from tf_syncdist.data.sources.batch_turns import Turns
 from tf_syncdist.data.sources.torch_loaders import is_loader, is_shuffled
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.tf_internals import input_adapter, layer_adapter
+from tf_syncdist.tf_internals.datasets import nodes
 from tf_syncdist.tf_internals.grain_datasets import GrainShuffles, is_grain
 
 LOOPING_METHODS = ("fit", "evaluate", "predict")
@@ -88,6 +89,24 @@ class CallInput:
     def batches(self) -> int:
         """The number of batches if the input is arrays; otherwise 0."""
         return -(-(self.examples or 0) // (self.batch_size or 1))
+
+    @property
+    def total_steps(self) -> int:
+        """The number of steps in all epochs of a `fit`; not positive if it is unknown."""
+        steps = self.arguments.get("steps_per_epoch") or self.batches
+        if not steps and isinstance(self.data, tf.data.Dataset):
+            steps = int(self.data.cardinality())
+        elif not steps and self.py_dataset is not None:
+            steps = self.py_dataset.total_batches
+        return int(steps * self.arguments.get("epochs", 1))
+
+    @property
+    def has_full_batches(self) -> bool:
+        """Whether the input is a pipeline whose calls of `batch` leave no remainder."""
+        if not isinstance(self.data, tf.data.Dataset):
+            return False
+        found = [nodes.Batching(n) for n in nodes.walk(self.data) if nodes.kind(n) in nodes.BATCHES]
+        return bool(found) and all(batching.is_always_full for batching in found)
 
     @property
     def py_dataset(self) -> OrderedPyDataset | None:

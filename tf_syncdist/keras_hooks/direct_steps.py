@@ -29,6 +29,8 @@ from tf_syncdist.tf_internals.known_code import stock_steps
 # TensorFlow warns if many of the last ten calls that it has seen were traced. So it must see this
 # many calls after each trace, or a program that compiles several models would get a false warning.
 _CALLS_AFTER_TRACE = 10
+# A static batch size shortens a step by 2 to 3 %, and a trace takes about as long as 50 steps.
+_STEPS_WORTH_A_TRACE = 2000
 
 
 @dataclasses.dataclass
@@ -87,6 +89,19 @@ def _eagerly(hooks: FitHooks, train_function: Callable, count: int, iterator: An
     if not isinstance(iterator, FitIterator):
         return train_function(iterator)
     return _take_steps(hooks, lambda batch: train_function(iter([batch])), iterator, count)
+
+
+def _choose_first_trace(hooks: FitHooks, step: Any, keys: TraceKeys, first: Any) -> None:
+    """Weighs the time of a further trace against the slower steps of an unknown batch size."""
+    call = keras_call.current()
+    is_long = call is not None and call.total_steps > _STEPS_WORTH_A_TRACE
+    if call is None or (call.has_full_batches and not is_long):
+        return
+    _trace_for_all_sizes(hooks, step, keys, first)
+    # XLA compiles for each size anyway, and with a cutoff, the size may change in every step.
+    has_steady_parts = hooks.worker.has_rounds and hooks.worker.session.config.repeats_rounds
+    if is_long and has_steady_parts and not call.model.jit_compile:
+        keys.specialize(first)
 
 
 def _trace_for_all_sizes(hooks: FitHooks, step: Any, keys: TraceKeys, first: Any) -> None:
@@ -165,8 +180,10 @@ def _with_direct_calls(
         if keys and keys.first_size is None and not step.experimental_get_tracing_count():
             if steps_per_execution > 1 and not iterator.has_static_size:
                 _trace_as_in_a_loop(step, keys, batch)
-            elif hooks.changes_shares or not iterator.has_static_size:
+            elif hooks.changes_shares:
                 _trace_for_all_sizes(hooks, step, keys, batch)
+            elif not iterator.has_static_size:
+                _choose_first_trace(hooks, step, keys, batch)
             if hooks.worker.has_rounds:
                 compilations = hooks.worker.controller.measurements.compilations
                 compilations.record_generality(keys.has_general_trace)

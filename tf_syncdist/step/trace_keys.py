@@ -4,6 +4,7 @@ Keras traces a step for the shapes of the first batch, and again with unknown si
 change. If they may change and the step runs only Keras' own code (`stock_steps.py`), `fit` begins
 with the second trace. That trace serves all batches, unless a setting changes before Keras would
 trace again. With automatic shares, custom code gets it too, and a retrace where Keras has one.
+A long `fit` also traces the step for its usual size, which makes its steps a little faster.
 
 Otherwise all workers must retrace together. A worker sees only its own part of the batch: if the
 last batch is one example short, one worker would retrace and the others would not. So each batch
@@ -61,6 +62,8 @@ class TraceKeys:
         self._has_new_values = False
         self._first_shapes: list[tf.TensorShape] | None = None
         self._has_second_trace = False
+        # The global and the own batch size that have a static trace beside the general one.
+        self._specialized: tuple[int, int | None] | None = None
 
     @property
     def has_only_stock_code(self) -> bool:
@@ -71,6 +74,11 @@ class TraceKeys:
         # The settings of custom code are unknown, so they never compare equal.
         self._traced_values = settings if settings is not None else [object()]
         self.has_general_trace = True
+
+    def specialize(self, first: Any) -> None:
+        """Gives batches like the first one a static trace, although there is a general one."""
+        if isinstance(first, rows.Part):
+            self._specialized = _sizes_of(*_with_global_size(first))
 
     def hide_sizes(self) -> None:
         """Gives all batches one trace with an unknown size, as Keras' loop over steps does."""
@@ -89,12 +97,11 @@ class TraceKeys:
         """Returns this worker's part of a batch of `global_size` examples with its key."""
         if self.first_size is None:
             self.first_size = global_size
+        sizes = _sizes_of(batch, global_size)
         is_general = self.has_general_trace or global_size != self.first_size
-        if is_general and not self._needs_static_size():
+        if is_general and sizes != self._specialized and not self._needs_static_size():
             return self._with_unknown_size(batch, global_size)
-        # With backup workers, the parts of equal batches may differ in size by one example.
-        own_size = rows.size_of_arrays(variable_adapter.select_replica(0, batch))
-        return rows.KeyedBatch(batch, (global_size, own_size))
+        return rows.KeyedBatch(batch, sizes)
 
     def _with_unknown_size(self, batch: Any, global_size: int) -> rows.KeyedBatch:
         is_other_size = global_size != self.first_size
@@ -132,6 +139,11 @@ class TraceKeys:
         batch, size = _with_global_size(first)
         self.first_size = size if self.first_size is None else self.first_size
         return rows.KeyedBatch(tf.nest.map_structure(_any_rows, batch), None, self.first_size)
+
+
+def _sizes_of(batch: Any, global_size: int) -> tuple[int, int | None]:
+    # With backup workers, the parts of equal batches may differ in size by one example.
+    return global_size, rows.size_of_arrays(variable_adapter.select_replica(0, batch))
 
 
 def _with_global_size(element: Any) -> tuple[Any, int]:

@@ -44,15 +44,14 @@ x = np.random.default_rng(0).normal(size=(task.ARGUMENTS["examples"], 256)).asty
 warm_up = keras.callbacks.LambdaCallback(
     on_train_batch_end=lambda _, logs: model.optimizer.learning_rate.assign_add(1e-6)
 )
+stop = keras.callbacks.LambdaCallback(
+    on_epoch_end=lambda epoch, logs: setattr(model, "stop_training", epoch == 2)
+)
+data = {"x": x, "y": x[:, 0], "batch_size": task.ARGUMENTS.get("batch_size", 8)}
+if task.ARGUMENTS.get("pipeline"):
+    data = {"x": tf.data.Dataset.from_tensor_slices((x, x[:, 0])).batch(data["batch_size"])}
 for _ in range(2):
-    model.fit(
-        x,
-        x[:, 0],
-        batch_size=task.ARGUMENTS.get("batch_size", 8),
-        epochs=3,
-        verbose=0,
-        callbacks=[warm_up],
-    )
+    model.fit(**data, epochs=task.ARGUMENTS.get("epochs", 3), verbose=0, callbacks=[warm_up, stop])
 
 definition = traces[0].as_graph_def()
 functions = {f.signature.name: f for f in definition.library.function}
@@ -65,7 +64,7 @@ task.write(
     strategy.worker_index,
     {
         **task.hashes(model),
-        "traces": len(traces),
+        "static": [graph.inputs[0].shape.is_fully_defined() for graph in traces],
         "share_choices": len(used_shares),
         "variables": len(model.trainable_variables),
         "kernels": kinds["ResourceApplyAdam"],

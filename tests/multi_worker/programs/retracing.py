@@ -119,6 +119,18 @@ def changed_unreadable():
     return regression(lambda x: settings["scale"] * x, ROWS, lambda _: settings.update(scale=0.1))
 
 
+def long_fit():
+    """It has a static trace besides, and only the short last batch gets the new momentum."""
+    with scope():
+        model = keras.Sequential([keras.Input((3,)), layers.Dense(2), layers.Dense(1)])
+        model.compile(keras.optimizers.SGD(1e-3, momentum=0.9), "mse")
+    callback = keras.callbacks.LambdaCallback(
+        on_train_batch_end=lambda _, logs: setattr(model.optimizer, "momentum", 0.1),
+        on_epoch_end=lambda epoch, logs: setattr(model, "stop_training", epoch == 2),
+    )
+    return fit(model, ROWS.batch(8), epochs=1000, callbacks=[callback])
+
+
 def chief_traces_prediction():
     def predict(model):
         if not STRATEGY or STRATEGY.is_chief:
@@ -181,6 +193,7 @@ beside_plain.main(
         "squeezed_loss": squeezed_loss,
         "branches_on_size": branches_on_size,
         "changed_unreadable": changed_unreadable,
+        "long_fit": long_fit,
         "chief_traces_prediction": chief_traces_prediction,
         "gradient_needs_size": gradient_needs_size,
         "independent_functions": independent_functions,
