@@ -4,7 +4,7 @@
 
     second_host  MobileNet on image files: two hosts, and plain Keras on one
     slow_host    one of four hosts is three times slower: worker_shares="auto", and PyTorch DDP
-    lost_hosts   one of four hosts is lost every two minutes: elastic=True, and torchrun
+    lost_hosts   one of four hosts is lost every two minutes: the default, and two PyTorch scripts
     all_faults   a slow host, pauses and lost hosts: the default, shares with a cutoff, and elastic
 
 Each scenario takes about half an hour. The hosts need root, and the peers need torch.

@@ -13,7 +13,7 @@ from benchmarks.long_jobs.job_files import Job
 from benchmarks.long_jobs.scenarios import BATCH_SIZE
 from benchmarks.time_to_accuracy.results import Row
 
-TORCH_SYSTEMS = {"ddp", "torchrun"}
+TORCH_SYSTEMS = {"ddp", "torchrun", "reconfigure"}
 
 _ROOT = pathlib.Path(__file__).resolve().parents[2]
 _TIMEOUT_SECONDS, _POLL_SECONDS = 3600.0, 0.5
@@ -90,7 +90,9 @@ class _Cluster:
 
     def _start(self, host: int) -> None:
         job, command = self._job, [sys.executable]
-        if job.system in TORCH_SYSTEMS:
+        if job.system == "reconfigure":
+            command += ["-m", f"{__package__}.reconfiguring_script"]
+        elif job.system in TORCH_SYSTEMS:
             command += [*self._torchrun(host), "-m", f"{__package__}.torch_script"]
         else:
             command += ["-m", f"{__package__}.keras_script"]

@@ -14,6 +14,7 @@ LABELS = {
     "elastic": "`elastic=True`",
     "ddp": "PyTorch DDP",
     "torchrun": "torchrun with restarts and checkpoints",
+    "reconfigure": "PyTorch's reconfigurable process group",
 }
 
 
@@ -84,7 +85,7 @@ SCENARIOS = {
     ),
     "lost_hosts": Scenario(
         "one of four hosts is lost every two minutes",
-        ("torchrun", "elastic"),
+        ("torchrun", "reconfigure", "default"),
         (4.0, 4.0, 4.0, 4.0),
         epochs=2,
         steps_per_epoch=125,
@@ -92,7 +93,7 @@ SCENARIOS = {
     ),
     "all_faults": Scenario(
         "a slow host, pauses and lost hosts, at 20 Mb/s",
-        ("default", "both", "elastic"),
+        ("elastic", "both", "default"),
         (1.2, 1.2, 1.2, 3.6),
         epochs=1,
         steps_per_epoch=300,

@@ -110,7 +110,7 @@ def test_utilization_counts_only_the_hosts_that_are_present():
     key = {"benchmark": "long_jobs", "scenario": "lost_hosts", "is_quick": False, "accuracy": 0.8}
     rows = [
         {**key, "system": system, "seconds": seconds, "step_ends": [20]}
-        for system, seconds in (("torchrun", 480), ("elastic", 320))
+        for system, seconds in (("torchrun", 480), ("default", 320))
     ]
     # Hosts are absent for 60 + 60 + 20 s, so 4 * 320 - 140 host seconds allow 285 steps, not 250.
     assert long_job_table.table(rows).endswith("| 1.50 | 20 | 80.0 (80.0–80.0) | 0.88 (0.94) |")
