@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from tf_syncdist.strategies.sync_replicas import SyncReplicasStrategy
     from tf_syncdist.tf_internals.variables import variables_sha256
 
-__version__ = "0.6.0"
+__version__ = "0.7.0"
 
 __all__ = [
     "AsyncStrategy",
