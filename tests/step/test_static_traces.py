@@ -1,4 +1,4 @@
-"""A step knows its batch size if that needs no further trace, or if the `fit` is long."""
+"""A step knows its batch size in a long `fit`, but always keeps its trace for all sizes."""
 
 import pytest
 
@@ -15,5 +15,6 @@ def test_a_long_fit_adds_a_static_trace_to_the_general_one(jobs):
     assert jobs["long_fit"].common("static") == [False, True]
 
 
-def test_a_pipeline_without_a_short_batch_has_only_a_static_trace(jobs):
-    assert jobs["full_batches"].common("static") == [True]
+def test_a_pipeline_without_a_short_batch_keeps_the_general_trace(jobs):
+    # A lost worker would otherwise cause a retrace, which reads changed Python attributes.
+    assert jobs["full_batches"].common("static") == [False]

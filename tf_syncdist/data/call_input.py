@@ -26,7 +26,6 @@ from tf_syncdist.data.sources.batch_turns import Turns
 from tf_syncdist.data.sources.torch_loaders import is_loader, is_shuffled
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.tf_internals import input_adapter, layer_adapter
-from tf_syncdist.tf_internals.datasets import nodes
 from tf_syncdist.tf_internals.grain_datasets import GrainShuffles, is_grain
 
 LOOPING_METHODS = ("fit", "evaluate", "predict")
@@ -99,14 +98,6 @@ class CallInput:
         elif not steps and self.py_dataset is not None:
             steps = self.py_dataset.total_batches
         return int(steps * self.arguments.get("epochs", 1))
-
-    @property
-    def has_full_batches(self) -> bool:
-        """Whether the input is a pipeline whose calls of `batch` leave no remainder."""
-        if not isinstance(self.data, tf.data.Dataset):
-            return False
-        found = [nodes.Batching(n) for n in nodes.walk(self.data) if nodes.kind(n) in nodes.BATCHES]
-        return bool(found) and all(batching.is_always_full for batching in found)
 
     @property
     def py_dataset(self) -> OrderedPyDataset | None:

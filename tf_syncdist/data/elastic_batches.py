@@ -209,9 +209,10 @@ def _defer_examples(
     raw_specs = tf.nest.flatten(fitted.source.element_spec)
     if not (_is_dense(raw_specs) and all(spec.shape.is_fully_defined() for spec in raw_specs)):
         return None
-    source = fitted.source.batch(batching.size, batching.drops_remainder)
-    is_full = nodes.Batching(source).is_always_full
-    return Preparer(source, fitted, batching.size if is_full else None)
+    count, size = int(fitted.source.cardinality()), batching.size
+    is_full = count == tf.data.INFINITE_CARDINALITY or (count >= 0 and count % size == 0)
+    source = fitted.source.batch(size, batching.drops_remainder)
+    return Preparer(source, fitted, size if is_full or batching.drops_remainder else None)
 
 
 def _fits_shuffle(preparer: Preparer, shuffle: tf.data.Dataset) -> bool:

@@ -92,15 +92,14 @@ def _eagerly(hooks: FitHooks, train_function: Callable, count: int, iterator: An
 
 
 def _choose_first_trace(hooks: FitHooks, step: Any, keys: TraceKeys, first: Any) -> None:
-    """Weighs the time of a further trace against the slower steps of an unknown batch size."""
-    call = keras_call.current()
-    is_long = call is not None and call.total_steps > _STEPS_WORTH_A_TRACE
-    if call is None or (call.has_full_batches and not is_long):
-        return
+    """Traces `step` for all sizes, and lets a long `fit` trace it for its usual size too."""
     _trace_for_all_sizes(hooks, step, keys, first)
+    call = keras_call.current()
+    if call is None or call.total_steps <= _STEPS_WORTH_A_TRACE:
+        return
     # XLA compiles for each size anyway, and with a cutoff, the size may change in every step.
     has_steady_parts = hooks.worker.has_rounds and hooks.worker.session.config.repeats_rounds
-    if is_long and has_steady_parts and not call.model.jit_compile:
+    if has_steady_parts and not call.model.jit_compile:
         keys.specialize(first)
 
 

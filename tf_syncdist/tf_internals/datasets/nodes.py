@@ -498,13 +498,6 @@ class Batching:
         padded = tf.nest.flatten(dataset._padded_shapes) if kind(dataset) == "PaddedBatch" else []
         self.pads_to_longest = any(-1 in shape.numpy() for shape in padded)
 
-    @property
-    def is_always_full(self) -> bool:
-        """Whether it is known that no batch is short."""
-        count = int(self.source.cardinality())
-        is_endless = count == tf.data.INFINITE_CARDINALITY
-        return self.drops_remainder or is_endless or (count >= 0 and count % self.size == 0)
-
     def apply(self, pairs: tf.data.Dataset, size: int) -> tf.data.Dataset:
         """Batches `size` pairs of fixed-shape tensors and an example, like the original dataset."""
         drops, batched = self.drops_remainder, self.dataset
