@@ -27,6 +27,8 @@ _LABELS = {
     "ours+serial": "`FifoPropagation(overlap=False)`",
     "ours+priority": "`PriorityPropagation()`",
 }
+# The first of these that was measured is the denominator of the time ratios.
+_DEFAULTS = ("ours", "ours+xla", "ours+xla+devices")
 _HEAD = ["model", "link", "system", "ms per step (range)", "time / default's (range)"]
 
 
@@ -52,7 +54,8 @@ def tables(rows: Sequence[Row]) -> dict[str, str]:
 def _table_name(row: Row) -> str:
     if row["rtt_ms"]:
         return "regions"
-    return "overlap" if row["mbps"] else "healthy_hosts"
+    # The cost of XLA's segments on an unlimited link belongs beside their gain on a limited one.
+    return "overlap" if row["mbps"] or "+xla" in row["system"] else "healthy_hosts"
 
 
 def table(rows: Sequence[Row]) -> str:
@@ -83,10 +86,11 @@ def _cells(system: str, measured: Sequence[Row]) -> list[str]:
         label += f", {' or '.join(f'{size:g}' for size in sizes)} MB buckets"
     if (connections := max(turn.get("connections", 1) for turn in turns)) > 1:
         label += f", {connections} connections"
+    default = next((name for name in _DEFAULTS if select(measured, system=name)), "ours")
     return [
         label,
         summary.median_and_range((1000 * turn["seconds"] for turn in turns), ".0f"),
-        _time_ratio(measured, system, "ours"),
+        _time_ratio(measured, system, default),
         _time_ratio(measured, systems.on_one_host(system), system),
     ]
 

@@ -72,6 +72,13 @@ def test_each_kind_of_link_has_its_own_table():
     } == {"healthy_hosts": ["unlimited"], "overlap": ["100 Mb/s"], "regions": ["1000 Mb/s, 80 ms"]}
 
 
+def test_xla_rows_are_compared_with_the_xla_default_in_the_overlap_table():
+    key = {"benchmark": "overlap", "model": "vgg", "megabytes": 5, "mbps": 0, "turn": 0}
+    times = {"ours+xla+devices": 0.2, "ours+xla+devices+serial": 0.3}
+    rows = [{**key, "system": system, "seconds": seconds} for system, seconds in times.items()]
+    assert overlap_table.tables(rows)["overlap"].endswith("| 300 (300–300) | 1.50 (1.50–1.50) |")
+
+
 def test_each_framework_is_compared_with_itself_on_one_host():
     key = {"benchmark": "overlap", "model": "vgg", "megabytes": 5, "mbps": 0, "turn": 0}
     times = {"ours": 0.5, "ddp": 0.25, "plain": 0.9, "torch": 0.3}
