@@ -1,20 +1,26 @@
 """Workers with two GPUs each overlap their transfers, and end with the weights of plain Keras."""
 
 import re
+import signal
 
 import numpy as np
 import pytest
 
 from .gpu_jobs import on_gpus
 
-pytestmark = [pytest.mark.timeout(500), pytest.mark.parametrize("case", ["deferred", "scaled"])]
+pytestmark = pytest.mark.timeout(500)
 
 STEPS = 10
 JOBS = {
-    "all_needed": on_gpus(2, gpus=2),
+    "all_needed": on_gpus(2, gpus=2) | {"statuses": {"worker 1": -signal.SIGKILL}},
     "late": on_gpus(2, gpus=2, backup_workers=1),
     "plain": on_gpus(0),
 }
+
+
+@pytest.fixture(params=["deferred", "scaled"])
+def case(request):
+    return request.param
 
 
 def test_the_weights_change_as_in_plain_keras(all_needed, plain, case):
@@ -74,3 +80,10 @@ def test_no_kernel_gets_memory_of_the_wrong_kind(all_needed, case):
     assert {size for step in result["steps"] for size in step["misplaced"]} <= {
         result["table_bytes"]
     }
+
+
+def test_a_lost_peer_leaves_no_collective_half_started(all_needed):
+    """TensorFlow would cancel it, and destroy all NCCL communicators."""
+    events = all_needed.results[0]["lost_peer"]
+    first, second = ([key for device, key in events if device.endswith(n)] for n in "01")
+    assert first == second != []

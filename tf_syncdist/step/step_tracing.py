@@ -249,6 +249,17 @@ class StepTracer:
         deferral = None if self.site is None else self.site.deferral
         return deferral is not None and not deferral.why_not
 
+    def awaited_results(self) -> list[tf.Operation]:
+        """Returns operations that complete once all earlier all-reduces have their results."""
+        site = self._site
+        if site.last_exchange is not None:
+            return site.last_exchange.awaited()
+        # Gradients follow the previous step's deferred update anyway, through the forward pass.
+        if site.deferral is None or site.schedule is None or self.updates.reduces_gradients:
+            return []
+        with self.transfers.on_host():
+            return [tf.identity(site.schedule).op]
+
     def leaves_worker(self) -> bool:
         """Returns whether a reduction now covers all workers, not only this one's devices."""
         is_in_step = self.controller is not None and self.site is not None

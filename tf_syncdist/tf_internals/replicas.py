@@ -75,6 +75,8 @@ class ReplicaHooks(Protocol):
 
     def defers_update(self) -> bool: ...
 
+    def awaited_results(self) -> list: ...
+
     def all_reduce(self, reduce_op: tf.distribute.ReduceOp, values: list) -> list: ...
 
     def all_finite(self, optimizer: Any, finite: tf.Tensor) -> tf.Tensor: ...
@@ -415,11 +417,22 @@ class WorkerExtended(variable_adapter.MirroredExtended):
             return self._hooks.all_reduce(reduce_op, total)
         # What a replay stands for comes from the service.
         if not self._hooks.is_replaying():
-            total = variable_adapter.select_replica(0, self.sums_over_devices(values))
+            with self._after_earlier_all_reduces():
+                total = variable_adapter.select_replica(0, self.sums_over_devices(values))
         # From the first device the others get them, and not each from the host.
         with tf.device(self.worker_devices[0]):
             results = self._hooks.all_reduce(reduce_op, total)
             return [r if isinstance(r, tf.IndexedSlices) else tf.identity(r) for r in results]
+
+    def _after_earlier_all_reduces(self) -> AbstractContextManager:
+        """Returns a context whose collectives no device enters while a result is awaited.
+
+        An incomplete round ends a step with an error. That cancels any collective that a device
+        has entered, and TensorFlow then destroys all NCCL communicators.
+        """
+        if not self._uses_collectives or tf.executing_eagerly():
+            return contextlib.nullcontext()
+        return tf.control_dependencies(self._hooks.awaited_results())
 
     def _get_cross_device_ops(self, value: Any) -> Any:
         if self._avoids_collectives(value):
@@ -494,8 +507,9 @@ class WorkerExtended(variable_adapter.MirroredExtended):
                     copies.append(tf.zeros(shape, value.dtype))
             return variable_adapter.per_replica(copies)
 
-        dense = {n: with_zeros(v) for n, v in enumerate(values) if isinstance(v, tf.Tensor)}
-        mirrored = dict(zip(dense, self.sums_over_devices(list(dense.values())), strict=True))
+        with self._after_earlier_all_reduces():
+            dense = {n: with_zeros(v) for n, v in enumerate(values) if isinstance(v, tf.Tensor)}
+            mirrored = dict(zip(dense, self.sums_over_devices(list(dense.values())), strict=True))
         return [mirrored.get(number, value) for number, value in enumerate(values)]
 
     def _get_local_replica_id(self, replica_id_in_sync_group: Any) -> Any:

@@ -1,6 +1,7 @@
 """Trains models with 2.4 MB of gradients as on hosts with several GPUs, with Keras' default XLA."""
 
 import os
+import signal
 import sys
 from typing import Any
 
@@ -34,7 +35,11 @@ else:
     # The job's own choice depends on the machine's speed. A fixed sequence has all transitions.
     JobState.is_layered = lambda _, step: step % 5 > 0
     replica_options.spans_hosts = lambda role: True
-    strategy = task.sync_replicas(bucket_bytes=None, transport="tcp", detection_seconds=60.0)
+    # Without `min_workers`, the job repeats a round in which it loses a worker.
+    options = {} if IS_LATE else {"min_workers": None}
+    strategy = task.sync_replicas(
+        bucket_bytes=None, transport="tcp", detection_seconds=60.0, **options
+    )
 
 traces = []
 emit_step = step_graph.emit_step
@@ -130,6 +135,23 @@ def train(create) -> dict[str, Any]:
     }
 
 
+def collectives_when_a_peer_dies() -> list[list[str]]:
+    """Returns the device and key of each collective in a `fit` that loses the other worker."""
+    with strategy.scope():
+        # The update of so small a model is not deferred.
+        model = keras.Sequential([keras.Input((1,)), layers.Dense(1)])
+        model.compile("sgd", "mse", jit_compile=False)
+
+    def begin(batch, logs):
+        if batch == 2 and strategy.worker_index == 1:
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    simulated_gpu.take_events()
+    fault = keras.callbacks.LambdaCallback(on_train_batch_begin=begin)
+    model.fit(y[:32], y[:32], batch_size=8, verbose=0, callbacks=[fault])
+    return [e.description.split() for e in simulated_gpu.take_events() if e.kind == "collective"]
+
+
 results = {}
 for case in (deferred, scaled):
     print(f"begins: {case.__name__}", file=sys.stderr, flush=True)
@@ -137,3 +159,5 @@ for case in (deferred, scaled):
 if not IS_PLAIN:
     task.meet(strategy, "end")
 task.write(0 if IS_PLAIN else strategy.worker_index, results)
+if not (IS_PLAIN or IS_LATE):
+    task.write(0, results | {"lost_peer": collectives_when_a_peer_dies()})
