@@ -213,7 +213,7 @@ def test_each_worker_gets_gpus(nvidia_smi: Callable[..., Environment]) -> None:
 def test_a_worker_may_have_several_mig_devices(nvidia_smi: Callable[..., Environment]) -> None:
     variables, lines = assign(nvidia_smi(WITH_PARTS), 1, 2)
     assert variables[0]["CUDA_VISIBLE_DEVICES"] == ",".join(PARTS)
-    assert lines[-1].startswith("with NVIDIA drivers before 570")
+    assert lines[-1].endswith("start one worker for each MIG device instead")
 
 
 def test_more_workers_than_gpus_share_memory(nvidia_smi: Callable[..., Environment]) -> None:

@@ -162,7 +162,9 @@ def _lines(
         lines.append(f"some GPUs are unused; --gpus_per_worker={each} gives each worker {each}")
     if each > 1 and per_worker and gpus[0].name.startswith("MIG-"):
         lines.append(
-            "with NVIDIA drivers before 570, a worker uses the first of its MIG devices only"
+            "a worker sums over its devices with NCCL, which supports MIG devices only from "
+            "version 2.31 with a CUDA 13 driver, and experimentally; start one worker for each "
+            "MIG device instead"
         )
     models = sorted({gpu.model for gpu in gpus})
     if len(models) > 1:
