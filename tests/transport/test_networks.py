@@ -1,6 +1,7 @@
 """Networks as they are: firewalls that forget connections, and names that lead elsewhere."""
 
 import contextlib
+import itertools
 import socket
 import threading
 import time
@@ -129,6 +130,30 @@ def test_who_ends_its_program_still_asks_where_the_job_is(monkeypatch: pytest.Mo
         config = SessionConfig((there.address,), 0, 1, "", standbys=(there,))
         assert Scout(config).look([there.address] * 2) == ({}, {})
         assert Scout(config).seconds_per_byte(there.address) is None
+
+
+@pytest.mark.parametrize(
+    ("round_trip", "milliseconds", "mbps"),
+    [
+        # Recorded on emulated links of 1 Gb/s; the times of repeated probes, by their size in KiB.
+        (0.082, {128: [177, 119], 512: [255, 129], 2048: [252, 137], 4096: [206, 187]}, 320),
+        (0.082, {128: [180, 163], 512: [164], 2048: [178, 101], 4096: [185]}, 883),
+        # A slow link gets no larger probe, which would delay the start.
+        (0.001, {128: [53]}, 20),
+        (0.080, {128: [132], 512: [290]}, 20),
+    ],
+    ids=["BBR", "CUBIC", "slow", "slow and long"],
+)
+def test_probes_grow_until_they_outlast_the_round_trip(
+    round_trip: float, milliseconds: dict, mbps: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    times = {size: itertools.chain(t, itertools.repeat(t[-1])) for size, t in milliseconds.items()}
+    scout = Scout(SessionConfig(("127.0.0.1:1",), 0, 1, ""))
+    monkeypatch.setattr(scout, "_connect", lambda *_: None)
+    monkeypatch.setattr(
+        scout, "_time", lambda _, data: next(times[len(data) >> 10]) / 1000 if data else round_trip
+    )
+    assert 8e-6 / scout.seconds_per_byte("127.0.0.1:1") == pytest.approx(mbps, rel=0.02)
 
 
 # Names.

@@ -29,6 +29,8 @@ _MEASURE_SECONDS = 10.0
 _MORE_LOOKS = 2
 # To measure a link's speed, probes grow until one takes long enough to outweigh its fixed costs.
 _SPEED_PROBE_BYTES, _SPEED_PROBE_SECONDS = (2**17, 2**19, 2**21, 2**22), 0.01
+# BBR's pacing, or a window that is still small, can delay any probe by this many round trips.
+_RAMP_ROUND_TRIPS = 2
 
 
 class Scout:
@@ -136,7 +138,7 @@ class Scout:
         try:
             with self._credentials.channel(address) as channel:
                 self._connect(channel, address)
-                round_trip = self._time(channel, b"")
+                round_trip, fastest = self._time(channel, b""), math.inf
                 for nbytes in _SPEED_PROBE_BYTES:
                     seconds = math.inf
                     for _ in range(1 + _MORE_LOOKS):
@@ -145,9 +147,13 @@ class Scout:
                             break
                     # A busy CPU may have delayed the first empty probe.
                     round_trip = min(round_trip, self._time(channel, b""))
-                    if seconds - round_trip >= _SPEED_PROBE_SECONDS:
-                        break
-                return max(0.0, seconds - round_trip) / nbytes
+                    transfer = max(0.0, seconds - round_trip)
+                    if transfer >= _SPEED_PROBE_SECONDS:
+                        # The largest probe is not the fastest if it exceeds the window.
+                        fastest = min(fastest, transfer / nbytes)
+                        if transfer > _RAMP_ROUND_TRIPS * round_trip:
+                            break
+                return min(fastest, transfer / nbytes)
         except grpc.RpcError, ValueError, OSError:
             return None
 
