@@ -29,6 +29,7 @@ from tf_syncdist.cluster.ports import port_of_page
 from tf_syncdist.cluster.service_process import UNFINISHED_STATUS, restart_in_service_environment
 from tf_syncdist.observability.lines import unfailing
 from tf_syncdist.transport.wire.credentials import Credentials
+from tf_syncdist.transport.wire.helper_threads import fixed_connections
 from tf_syncdist.transport.wire.malloc import keep_freed_memory
 
 _PORT = flags.DEFINE_integer("port", 0, "Port to listen on; 0 picks a free one and prints it.")
@@ -111,6 +112,8 @@ def main(argv: list[str]) -> int:
         # A shutdown may send SIGHUP as well, while workers still need to save a checkpoint.
         signal.signal(signal.SIGHUP, lambda *_: received.append(signal.SIGTERM))
     try:
+        # An invalid value would otherwise show only in the first large sum.
+        fixed_connections()
         page_port = port_of_page(_STATUS_PORT.value)
         credentials = Credentials.from_environment(
             tls_cert=_TLS_CERT.value,

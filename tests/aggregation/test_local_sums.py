@@ -1,5 +1,6 @@
 """Which worker of a machine is asked for what."""
 
+import numpy as np
 import pytest
 
 from tf_syncdist.aggregation.reduce.local_sums import LocalSums
@@ -122,6 +123,7 @@ def closed_slice(machines: Machines) -> DenseSlice:
     machines.offer(1)
     assert machines.send(0, 1) and machines.send(2) and machines.send(3)
     slot = DenseSlice(pb.Contribution(dtype=pb.FLOAT32, elements=4), 0, None, False)
+    slot.add(0, np.ones(4, np.float32))
     slot.added, slot.closed = {0, 2, 3}, Closed(KEY, (0, 1, 2, 3), "", SPEC)
     slot.finish(4)
     machines.told(0)

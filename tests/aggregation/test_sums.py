@@ -7,7 +7,10 @@ import pytest
 import tensorflow as tf
 
 from tf_syncdist.aggregation.reduce import sums
+from tf_syncdist.aggregation.reduce.slice_sums import DenseSlice
+from tf_syncdist.aggregation.rounds.round_events import Closed, SliceKey, SliceSpec
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
+from tf_syncdist.transport.wire import helper_threads, int8_blocks
 
 DTYPES = ["<f4", "<f8", "<i4", "<i8"]
 NARROW = {pb.FLOAT16: tf.float16, pb.BFLOAT16: tf.bfloat16}
@@ -73,6 +76,59 @@ def test_narrow_values_are_widened_without_a_change(dtype: int) -> None:
     widened = sums.widen(tf.bitcast(narrow, tf.uint16).numpy().view(sums.DTYPES[dtype][0]), dtype)
     assert widened.dtype == np.float32
     np.testing.assert_array_equal(widened, tf.cast(narrow, tf.float32).numpy())
+
+
+def test_all_finite_float16_values_and_the_ties_between_them_convert_as_in_numpy() -> None:
+    """A block with a value that is not finite takes NumPy's own conversion instead."""
+    positive = np.arange(0x7C00, dtype="<u2")
+    halves = np.concatenate([positive, positive | 0x8000]).view("<f2")
+    wide = halves.astype("<f4")
+    assert sums.widen(halves, pb.FLOAT16).tobytes() == wide.tobytes()
+    ties = (wide[:-1] + wide[1:]) / 2
+    near = [np.nextafter(ties, np.float32(limit)) for limit in (-np.inf, np.inf)]
+    drawn = hard_floats()
+    values = np.concatenate([wide, ties, *near, drawn[np.abs(drawn) < 65520]])
+    out = np.empty(values.size, "<f2")
+    sums.narrow(values, pb.FLOAT16, out)
+    assert out.tobytes() == values.astype("<f2").tobytes()
+
+
+def converted(values: np.ndarray, dtype: int, widens: bool) -> np.ndarray:
+    """Converts to or from a slice's format, without the functions under test."""
+    if dtype == pb.UINT64:
+        return int8_blocks.decode(values) if widens else int8_blocks.encode(values)
+    if dtype == pb.BFLOAT16:
+        bfloat16 = tf.bfloat16.as_numpy_dtype
+        return (
+            values.view(bfloat16).astype("<f4") if widens else values.astype(bfloat16).view("<u2")
+        )
+    return values.astype(sums.DTYPES[dtype][widens])
+
+
+@pytest.mark.parametrize("dtype", [pb.FLOAT32, pb.INT64, pb.BFLOAT16, pb.FLOAT16, pb.UINT64])
+@pytest.mark.parametrize(("count", "expected_count"), [(1, 2), (2, 2), (3, 3), (4, 5)])
+def test_a_slice_has_the_same_bits_with_any_number_of_threads(
+    dtype: int, count: int, expected_count: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(helper_threads, "_MIN_PART_BYTES", 2**10)
+    monkeypatch.setattr(sums, "_BLOCK_VALUES", 2**10)
+    exact = 100 * np.random.default_rng(count).standard_normal((count, 7 * 1531), "f4")
+    sent = [converted(row, dtype, widens=False) for row in exact]
+    total = converted(sent[0], dtype, widens=True)
+    for row in sent[1:]:
+        total += converted(row, dtype, widens=True)
+    sums.scale(total, count, expected_count)
+    expected, before = converted(total, dtype, widens=False), [row.tobytes() for row in sent]
+    spec = SliceSpec(1, pb.DataType.Name(dtype).lower(), sent[0].size, 0)
+    for threads, in_order in (("1", False), ("3", False), ("4", True)):
+        monkeypatch.setenv(helper_threads.VARIABLE, threads)
+        slot = DenseSlice(pb.Contribution(dtype=dtype, elements=sent[0].size), 0, None, in_order)
+        for worker in reversed(range(count)) if in_order else range(count):
+            slot.add(worker, sent[worker])
+        slot.closed = Closed(SliceKey(0, 0, 0), tuple(range(count)), "", spec)
+        slot.finish(expected_count)
+        assert bytes(slot.result(()).buffers[0]) == expected.tobytes()
+        assert [row.tobytes() for row in sent] == before
 
 
 @pytest.mark.parametrize(("dtype", "bits"), [(pb.FLOAT16, 11), (pb.BFLOAT16, 8)])

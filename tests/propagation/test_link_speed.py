@@ -27,6 +27,12 @@ def test_a_link_is_slow_only_if_it_is_slower_than_the_host_itself():
     assert seconds_per_byte(to_peer=8e-9, within_host=7e-9) == seconds_per_byte(0.0, 0.0) > 0
 
 
+def test_a_link_that_the_cpus_limit_is_as_fast_as_their_threads():
+    assert seconds_per_byte(6e-9, 5e-9, threads=4) == seconds_per_byte(6e-9, 5e-9) / 4
+    assert seconds_per_byte(4e-10, 4e-10, threads=2) == 2e-10
+    assert seconds_per_byte(8e-9, 2e-9, threads=4) == 8e-9
+
+
 @pytest.mark.parametrize(
     ("speed", "nbytes", "on_cpu", "on_gpu"),
     [

@@ -5,9 +5,11 @@ import pytest
 from tf_syncdist.transport.wire.connection_count import (
     MAX_FURTHER_CONNECTIONS,
     MIN_CHUNK_BYTES,
+    SpeedCheck,
     TcpState,
     allowed_connections,
     disproves_pacing,
+    parallel_connections,
     wanted_connections,
 )
 
@@ -83,3 +85,24 @@ def test_on_a_shared_link_a_buffer_must_be_a_lasting_limit() -> None:
     assert wanted(LOSSY) == wanted(SLOW_RECEIVER) == 4
     # Several connections never fill their buffers, so the kernel measures no such time.
     assert wanted(*[FULL_BUFFER] * 4) == 6
+
+
+@pytest.mark.parametrize(
+    ("cores", "peers", "expected"), [(2, 1, 1), (16, 1, 4), (96, 1, 8), (96, 7, 3), (16, 31, 1)]
+)
+def test_the_cores_are_divided_among_the_peers(cores: int, peers: int, expected: int) -> None:
+    assert parallel_connections(cores, peers) == expected
+
+
+@pytest.mark.parametrize(
+    ("write_seconds", "busy_seconds", "is_fast"),
+    [(0.001, 0.001, True), (0.008, 0.008, False), (0.001, 0.008, False), (0.008, 0.0, False)],
+    ids=["8 Gb/s", "1 Gb/s", "1 Gb/s behind a buffer", "1 Gb/s without statistics"],
+)
+def test_only_a_fast_connection_needs_more_threads(
+    write_seconds: float, busy_seconds: float, is_fast: bool
+) -> None:
+    check = SpeedCheck()
+    states = (TcpState(busy_seconds=n * busy_seconds) for n in range(1, 65))
+    verdicts = [check.is_fast(2**20, write_seconds, state) for state in states]
+    assert verdicts == [*[False] * 31, is_fast] * 2

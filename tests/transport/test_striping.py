@@ -24,11 +24,18 @@ from tf_syncdist.propagation.slices import TensorSpec, plan
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.connection.bandwidth_limit import Limiter
 from tf_syncdist.transport.connection.connection import Connection, SliceMessage
-from tf_syncdist.transport.connection.further_connections import VARIABLE, fixed_connections
 from tf_syncdist.transport.session.session import Session, SessionConfig
-from tf_syncdist.transport.wire import connection_count, message_socket, messages, window_keeper
+from tf_syncdist.transport.wire import (
+    connection_count,
+    helper_threads,
+    message_socket,
+    messages,
+    packing,
+    window_keeper,
+)
 from tf_syncdist.transport.wire.connection_count import MAX_CONNECTIONS, MAX_FURTHER_CONNECTIONS
 from tf_syncdist.transport.wire.credentials import NO_CREDENTIALS, Credentials
+from tf_syncdist.transport.wire.helper_threads import VARIABLE, fixed_connections
 from tf_syncdist.transport.wire.message_socket import KEY_BYTES, MessageSocket
 from tf_syncdist.transport.wire.socket_port import STRANGER
 from tf_syncdist.transport.wire.striped_receiver import StripedReceiver
@@ -120,7 +127,7 @@ def test_fillers_keep_connections_busy_for_a_limited_time(
 def test_a_chunk_that_arrives_together_with_fillers_is_received() -> None:
     frame = messages.encode(PART, b"x")
     with Stream(2) as stream:
-        chunks = (HEADER.pack(number, len(frame), 0) + frame + FILLER for number in range(2))
+        chunks = (HEADER.pack(number, len(frame), 0, False) + frame + FILLER for number in range(2))
         stream.sender._connections[1].send(2 * FILLER + b"".join(chunks))
         for _ in range(2):
             assert stream.receiver.wait(30) and bytes(stream.receiver.receive()) == frame
@@ -144,10 +151,10 @@ def test_what_full_connections_do_not_take_is_sent_later() -> None:
 @pytest.mark.parametrize(
     "chunks, error",
     [
-        ([HEADER.pack(1, 1, 0) + b"x", b""], ConnectionResetError),
-        ([HEADER.pack(1, 1, 0) + b"x"] * 2, messages.WireError),
-        ([HEADER.pack(1, 0, 0), b""], messages.WireError),
-        ([HEADER.pack(0, 100, 0) + b"x", b""], ConnectionResetError),
+        ([HEADER.pack(1, 1, 0, False) + b"x", b""], ConnectionResetError),
+        ([HEADER.pack(1, 1, 0, False) + b"x"] * 2, messages.WireError),
+        ([HEADER.pack(1, 0, 0, False), b""], messages.WireError),
+        ([HEADER.pack(0, 100, 0, False) + b"x", b""], ConnectionResetError),
     ],
     ids=["missing", "repeated", "empty", "truncated"],
 )
@@ -376,7 +383,80 @@ def test_an_invalid_number_is_refused(monkeypatch: pytest.MonkeyPatch, text: str
         fixed_connections()
 
 
-def test_nearby_hosts_keep_one_connection(serve: Serve) -> None:
+@pytest.mark.parametrize("credentials", [NO_CREDENTIALS, TLS], ids=["plain", "tls"])
+def test_the_chunks_of_a_large_message_are_written_and_read_on_several_threads(
+    credentials: Credentials, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    threads = {"send": set(), "read_into": set()}
+
+    def record(name: str, method: Callable) -> None:
+        def recorded(*arguments):
+            if threading.current_thread().name.startswith("tf_syncdist_"):
+                threads[name].add(threading.current_thread())
+            return method(*arguments)
+
+        monkeypatch.setattr(MessageSocket, name, recorded)
+
+    rng = np.random.default_rng(0)
+    large = [messages.encode(PART, rng.bytes(size)) for size in (2**19, 2**20 + 1, 3 * 2**20)]
+    small = messages.encode(PART, b"x")
+    # One write may hold several messages, which then end within chunks.
+    writes = [[large[2]], [small, large[1]], large, [large[0], small], [small], [large[2]]]
+    with Stream(4, credentials) as stream:
+        for name in threads:
+            record(name, getattr(MessageSocket, name))
+
+        def send() -> None:
+            for frames in writes:
+                stream.sender.send(*frames)
+            stream.sender.end()
+
+        _, received = Service.together(send, lambda: [*iter(stream.receiver.receive, None)])
+    assert [bytes(frame) for frame in received] == [*itertools.chain(*writes)]
+    assert [len(found) for found in threads.values()] == [4, 4]
+    Service.until(lambda: not any(one.is_alive() for one in set.union(*threads.values())))
+
+
+def test_a_chunk_that_breaks_off_ends_the_reads_of_the_others() -> None:
+    frame = messages.encode(PART, bytes(60_000))
+    with Stream(2) as stream:
+        stalled, broken = stream.sender._connections
+        stalled.send(HEADER.pack(0, 40_000, 0, True), frame[:30_000])
+        broken.send(HEADER.pack(1, len(frame) - 40_000, 0, False), b"x")
+        broken.end()
+        with pytest.raises(ConnectionResetError, match="middle of a message"):
+            stream.receiver.receive()
+        assert stream.receiver.is_closed
+
+
+def test_several_threads_copy_a_slice_exactly(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(VARIABLE, "3")
+    rng = np.random.default_rng(0)
+    buffers = [rng.integers(256, size=n, dtype=np.uint8) for n in (5, 0, 2**20 + 3, 64, 2**20, 1)]
+    data, copies = np.zeros(sum(map(len, buffers)), np.uint8), list(map(np.zeros_like, buffers))
+    packing.gather(buffers, data)
+    packing.scatter(data, copies)
+    assert data.tobytes() == b"".join(buffers) == b"".join(copies)
+
+
+def test_a_fast_link_gets_more_connections_if_the_hosts_have_spare_cores(
+    serve: Serve, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(helper_threads, "_cores", lambda: 12)
+    monkeypatch.setattr(connection_count, "_JUDGED_BYTES", 2**20)
+    monkeypatch.setattr(connection_count, "_FAST_BYTES_PER_SECOND", 0)
+    service = serve(2, transport="tcp")
+    workers = [Worker(session, (2**18,), 2**20) for session in service.sessions()]
+    service.until(lambda: train(workers) and counts(workers[0].session) == [3, 3])
+    for _ in range(2):
+        first, second = train(workers)
+        assert first.weights == second.weights
+
+
+def test_nearby_hosts_without_spare_cores_keep_one_connection(
+    serve: Serve, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(helper_threads, "_cores", lambda: 4)
     service = serve(2, transport="tcp")
     sessions = service.sessions()
     do_rounds(service, sessions, 2)

@@ -27,9 +27,10 @@ _PRIORITY_SLICE_BYTES, _PRIORITY_SLICE_SECONDS = 200_000, 0.004
 # asynchronously, so it needs less.
 _SEGMENTS_CPU_SECONDS, _SEGMENTS_GPU_SECONDS = 0.02, 0.005
 
-# The assumed speed of a link that is limited by the CPUs at its ends, about 10 Gb/s.
-_CPU_BOUND_SPEED = 2.0**30
-# A probe over such a link takes at most this many times as long as one within the host.
+# The minimum that one thread is taken to send. A probe copies its data several times, and so shows
+# less than the data path achieves.
+_THREAD_SPEED = 2.0**30
+# A link is limited by the CPUs if its probe takes at most this many times as long as a local one.
 _CPU_BOUND_RATIO = 1.5
 
 
@@ -76,7 +77,7 @@ class LinkSpeed(NamedTuple):
         if on_gpu:
             return seconds > _SEGMENTS_GPU_SECONDS
         # A CPU that is busy with the transfer cannot compute in the meantime.
-        return self.bytes_per_second < _CPU_BOUND_SPEED and seconds > _SEGMENTS_CPU_SECONDS
+        return self.bytes_per_second < _THREAD_SPEED and seconds > _SEGMENTS_CPU_SECONDS
 
     def _bytes(self, size: _Size) -> int:
         if self.bytes_per_second is None:
@@ -84,10 +85,18 @@ class LinkSpeed(NamedTuple):
         return min(max(int(self.bytes_per_second * size.seconds), size.min_bytes), size.max_bytes)
 
 
-def seconds_per_byte(to_peer: float, within_host: float) -> float:
-    """Returns the inverse speed of a link, given the seconds per byte of two probes."""
-    is_cpu_bound = to_peer <= _CPU_BOUND_RATIO * within_host
-    return max(0.0 if is_cpu_bound else to_peer, 1 / _CPU_BOUND_SPEED)
+def seconds_per_byte(to_peer: float, within_host: float, threads: int = 1) -> float:
+    """Returns the inverse speed of a link.
+
+    Args:
+        to_peer: The seconds per byte of a probe over the link, which uses one thread.
+        within_host: The same for a probe that stays on the host.
+        threads: How many threads send gradients over the link if the CPU limits it.
+    """
+    if to_peer > _CPU_BOUND_RATIO * within_host:
+        return to_peer
+    # A probe that is too short to be timed counts as 0.
+    return min(to_peer or math.inf, 1 / _THREAD_SPEED) / threads
 
 
 UNMEASURED = LinkSpeed()

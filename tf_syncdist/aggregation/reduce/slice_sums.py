@@ -62,23 +62,18 @@ class SliceSum:
         """When the result leaves, if results leave by urgency."""
         return Urgency(self.closed.key.run, self.closed.key.exchange, self._message.priority)
 
-    def _widened(self, worker: int, values: np.ndarray) -> np.ndarray:
-        """Returns a worker's values as they are summed, which includes their weight."""
-        values = sums.widen(values, self._message.dtype)
-        if self._message.dtype == pb.FLOAT16 and worker in self.weights:
-            with np.errstate(over="ignore", invalid="ignore"):
-                values *= np.float32(self.weights[worker])
-        return values
+    def _term(self, worker: int, values: np.ndarray) -> sums.Term:
+        dtype = self._message.dtype
+        return sums.Term(values, dtype, self.weights.get(worker) if dtype == pb.FLOAT16 else None)
 
-    def _scale(self, total: np.ndarray, replicas_to_aggregate: int) -> None:
-        """Makes up for the parts of the batch that the sum lacks."""
+    def _scaling(self, replicas_to_aggregate: int) -> tuple[float, int]:
+        """Returns the arguments of `sums.scale` that make up for missing parts of the batch."""
         contributors, shares = self.closed.contributors, self.worker_shares
         # A weight counts the worker's examples or tokens already.
         if shares and not self.weights:
-            sums.scale(total, sum(shares[worker] for worker in contributors), sum(shares))
-        else:
-            weight = sum(self.weights.get(worker, 1.0) for worker in contributors)
-            sums.scale(total, weight + self.closed.zeros, replicas_to_aggregate)
+            return sum(shares[worker] for worker in contributors), sum(shares)
+        weight = sum(self.weights.get(worker, 1.0) for worker in contributors)
+        return weight + self.closed.zeros, replicas_to_aggregate
 
     def _header(self, nbytes: int, **more: Any) -> pb.ToWorker:
         more.update(aggregator=self._service, lineage=self.lineage, sum_seconds=self._sum_seconds)
@@ -102,15 +97,13 @@ class DenseSlice(SliceSum):
         self._in_order = in_order
         self._block = block
         self._data = np.empty(self.nbytes, np.uint8) if block is None else block.data
-        if self._summed == self._on_wire:
-            self._total = self._data.view(self._summed)
-        else:
-            size = message.elements * sums.VALUES.get(message.dtype, 1)
-            self._total = np.empty(size, self._summed)
-        # The first values are used where they are, which spares one copy of them.
-        self._so_far: np.ndarray | None = None
-        # What is not added yet.
-        self._parts: dict[int, np.ndarray] = {}
+        self._result: sums.Term | None = sums.Term(self._data.view(self._on_wire), message.dtype)
+        # The running sum. A narrowed slice allocates it only for a third contribution.
+        self._total = None if self._result.is_narrowed else self._result
+        # What is next to be added, in order. The first values are not copied.
+        self._terms: list[sums.Term] = []
+        # The values that wait for their turn.
+        self._parts: dict[int, sums.Term] = {}
         self._messages: dict[bool, Sent] = {}
 
     def add(self, worker: int, values: np.ndarray | Rows, in_turn: bool = False) -> None:
@@ -123,21 +116,20 @@ class DenseSlice(SliceSum):
         """
         if isinstance(values, Rows):
             values = rows.dense(values, self._message.elements // values.values.shape[1])
-        values = self._widened(worker, values.reshape(-1))
         with self._lock:
-            self._parts[worker] = values
+            self._parts[worker] = self._term(worker, values.reshape(-1))
             if in_turn or not self._in_order:
-                self._add_parts(worker)
+                self._take_parts(worker)
+                self._add_terms()
 
     def finish(self, replicas_to_aggregate: int) -> None:
         """Makes the result of the sum, once all values are added."""
-        self._add_parts()
-        if self._so_far is not self._total:
-            self._total[...] = self._so_far
-        self._scale(self._total, replicas_to_aggregate)
-        if self._summed != self._on_wire:
-            sums.narrow(self._total, self._message.dtype, self._data.view(self._on_wire))
-        self._total = self._so_far = None
+        self._take_parts()
+        present, expected = self._scaling(replicas_to_aggregate)
+        if present != expected or self._terms[-1] is not self._result:
+            sums.add_terms(self._terms, self._result, lambda s: sums.scale(s, present, expected))
+        self._total = self._result = None
+        self._terms.clear()
         self._sum_seconds = time.monotonic() - self._opened_at
         if self._block is None:
             self._messages[False] = Parts(self._header(self.nbytes), [self._data.data])
@@ -168,14 +160,18 @@ class DenseSlice(SliceSum):
         header.result.location.offset = place.offset
         return messages.encode(header)
 
-    def _add_parts(self, last: float = math.inf) -> None:
-        for worker in sorted(w for w in self._parts if w <= last):
-            values = self._parts.pop(worker)
-            if self._so_far is None:
-                self._so_far = values
-            else:
-                sums.add(self._total, self._so_far, values)
-                self._so_far = self._total
+    def _take_parts(self, last: float = math.inf) -> None:
+        self._terms += [self._parts.pop(w) for w in sorted(self._parts) if w <= last]
+
+    def _add_terms(self) -> None:
+        # `finish` adds two narrowed terms in the cache, which saves writing and reading their sum.
+        if len(self._terms) < (3 if self._result.is_narrowed else 2):
+            return
+        if self._total is None:
+            size = self._message.elements * sums.VALUES.get(self._message.dtype, 1)
+            self._total = sums.Term(np.empty(size, self._summed), pb.FLOAT32)
+        sums.add_terms(self._terms, self._total)
+        self._terms = [self._total]
 
 
 class SparseSlice(SliceSum):
@@ -191,7 +187,7 @@ class SparseSlice(SliceSum):
         del in_turn
         if not isinstance(values, Rows):
             values = Rows(np.arange(self._num_rows), values.reshape(self._num_rows, -1))
-        values = values._replace(values=self._widened(worker, values.values))
+        values = values._replace(values=self._term(worker, values.values).widened())
         with self._lock:
             self._parts[worker] = values
 
@@ -199,7 +195,7 @@ class SparseSlice(SliceSum):
         total = rows.add([self._parts.pop(w) for w in sorted(self._parts)], self._num_rows)
         is_whole = not isinstance(total, Rows)
         values = (total if is_whole else total.values).reshape(-1)
-        self._scale(values, replicas_to_aggregate)
+        sums.scale(values, *self._scaling(replicas_to_aggregate))
         if self._summed != self._on_wire:
             total_values, values = values, np.empty(values.size, self._on_wire)
             sums.narrow(total_values, self._message.dtype, values)

@@ -3,10 +3,14 @@
 float16, bfloat16 and blocks of int8 exist on the wire only: their sums are float32.
 """
 
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
 import numpy as np
 
+from tf_syncdist.aggregation.reduce import half_floats
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
-from tf_syncdist.transport.wire import int8_blocks
+from tf_syncdist.transport.wire import helper_threads, int8_blocks
 
 # What a value is on the wire, and what its sum is.
 DTYPES = {
@@ -23,38 +27,96 @@ DTYPES = {
 # How many values an element on the wire stands for, if not one.
 VALUES = {pb.UINT64: int8_blocks.VALUES}
 
-# Narrowing goes over its input several times, so a part of it that stays in the cache at a time.
-_CHUNK = 1 << 15
+# A conversion passes over its values several times, so it takes this many at a time, which stay in
+# the cache. With fewer, the threads would wait for the GIL between the passes.
+_BLOCK_VALUES = 2**17
+
+
+class Term(NamedTuple):
+    """An array in a sum.
+
+    Attributes:
+        values: One-dimensional, in the format `dtype`.
+        dtype: A `DataType` of the protocol.
+        weight: A factor that the sender of narrowed values has not applied.
+    """
+
+    values: np.ndarray
+    dtype: int
+    weight: float | None = None
+
+    @property
+    def is_narrowed(self) -> bool:
+        on_wire, summed = DTYPES[self.dtype]
+        return on_wire != summed
+
+    def widened(self) -> np.ndarray:
+        """Returns the values as they are summed, which includes their weight."""
+        values = widen(self.values, self.dtype)
+        if self.weight is not None:
+            with np.errstate(over="ignore", invalid="ignore"):
+                values *= np.float32(self.weight)
+        return values
 
 
 def widen(values: np.ndarray, dtype: int) -> np.ndarray:
     """Returns values as they are summed; the same array unless they were narrowed for the wire."""
     if dtype == pb.BFLOAT16:
-        wide = values.astype(np.uint32)
-        wide <<= 16
-        return wide.view(np.float32)
+        return half_floats.from_bfloat16(values)
     if dtype == pb.UINT64:
         return int8_blocks.decode(values)
-    return values.astype(np.float32) if dtype == pb.FLOAT16 else values
+    return half_floats.from_float16(values) if dtype == pb.FLOAT16 else values
 
 
 def narrow(total: np.ndarray, dtype: int, out: np.ndarray) -> None:
     """Rounds float32 values to the nearest ones of a narrower type, half-way cases to even."""
-    if dtype != pb.BFLOAT16:
+    if dtype == pb.BFLOAT16:
+        half_floats.to_bfloat16(total, out)
+    elif dtype == pb.FLOAT16:
+        half_floats.to_float16(total, out)
+    else:
         with np.errstate(over="ignore", invalid="ignore"):
-            out[...] = int8_blocks.encode(total) if dtype == pb.UINT64 else total
-        return
-    for start in range(0, total.size, _CHUNK):
-        part = total[start : start + _CHUNK]
-        bits = part.view(np.uint32)
-        rounded = bits >> 16
-        rounded &= 1
-        rounded += 0x7FFF
-        rounded += bits
-        rounded >>= 16
-        # Rounding could make an infinity of a NaN.
-        rounded[np.isnan(part)] = 0x7FC0
-        out[start : start + _CHUNK] = rounded
+            out[...] = int8_blocks.encode(total)
+
+
+def add_terms(
+    terms: Sequence[Term], out: Term, rescale: Callable[[np.ndarray], None] = lambda total: None
+) -> None:
+    """Writes the sum of `terms` to `out`, which may also be the first term.
+
+    Each element is summed in the order of the terms, so the number of threads changes no bit.
+
+    Args:
+        rescale: Changes a part of the sum in place, before it is narrowed.
+    """
+    # Ranges count the elements of the coarsest format, so that no block of int8 is divided.
+    unit = max(VALUES.get(term.dtype, 1) for term in (*terms, out))
+    size = out.values.size * VALUES.get(out.dtype, 1) // unit
+    converts = any(term.is_narrowed for term in (*terms, out))
+
+    def part(term: Term, start: int, stop: int) -> Term:
+        factor = unit // VALUES.get(term.dtype, 1)
+        return Term(term.values[start * factor : stop * factor], term.dtype, term.weight)
+
+    def add_block(start: int, stop: int) -> None:
+        target, first = part(out, start, stop).values, part(terms[0], start, stop).widened()
+        # Before a narrowed result, the first term is either a widened copy or the running sum.
+        total = first if out.is_narrowed else target
+        for term in terms[1:]:
+            add(total, first, part(term, start, stop).widened())
+            first = total
+        if first is not total and terms[0] is not out:
+            total[...] = first
+        rescale(total)
+        if out.is_narrowed:
+            narrow(total, out.dtype, target)
+
+    def add_range(start: int, stop: int) -> None:
+        blocks = -(-(stop - start) * unit // _BLOCK_VALUES) if converts else 1
+        for first, last in helper_threads.equal_ranges(stop - start, blocks):
+            add_block(start + first, start + last)
+
+    helper_threads.over_ranges(add_range, size, unit * DTYPES[out.dtype][1].itemsize)
 
 
 def add(total: np.ndarray, first: np.ndarray | None, values: np.ndarray) -> None:

@@ -16,12 +16,10 @@ from tf_syncdist.propagation.queue import Acknowledging, CreditQueue, Urgency
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.connection.bandwidth_limit import Limiter
 from tf_syncdist.transport.connection.config import SessionConfig
-from tf_syncdist.transport.connection.further_connections import (
-    FurtherConnections,
-    fixed_connections,
-)
+from tf_syncdist.transport.connection.further_connections import FurtherConnections
 from tf_syncdist.transport.connection.socket_reader import SocketReader
 from tf_syncdist.transport.wire import messages
+from tf_syncdist.transport.wire.helper_threads import fixed_connections, threads_per_stream
 from tf_syncdist.transport.wire.message_socket import (
     DIRECTIONS,
     SMALL_BYTES,
@@ -382,7 +380,7 @@ class Connection:
                 made.append(MessageSocket.connect(host, port, greeting, tls, *seconds))
             made[1].await_let_in(_SOCKET_SECONDS)
             self._time_messages(made[0])
-            state = made[0].measure()
+            state, is_within_host = made[0].measure(), made[0].is_within_host
         except (OSError, CredentialsError) as e:
             for one in made:
                 one.close()
@@ -393,7 +391,10 @@ class Connection:
             return
         sockets: _Sockets = made[0], made[1]
         fixed = self._fixed_connections
-        is_striped = fixed > 1 if fixed else state.is_far
+        # A stream whose gradients are in shared memory carries only small messages.
+        is_shared = is_within_host and self._config.transport != "tcp"
+        has_cores = not is_shared and threads_per_stream(self._config.num_workers - 1) > 1
+        is_striped = fixed > 1 if fixed else state.is_far or has_cores
         if is_striped:
             further = FurtherConnections(host, offer, tls, self._config, fixed, self._warn_once)
             sockets = further.stripe(*made)

@@ -2,33 +2,18 @@
 
 import contextlib
 import functools
-import os
 import ssl
 import threading
 from collections.abc import Callable
 
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.connection.config import SessionConfig
-from tf_syncdist.transport.wire.connection_count import MAX_CONNECTIONS, allowed_connections
+from tf_syncdist.transport.wire.connection_count import allowed_connections
+from tf_syncdist.transport.wire.helper_threads import VARIABLE
 from tf_syncdist.transport.wire.message_socket import FURTHER_DIRECTIONS, MessageSocket
 from tf_syncdist.transport.wire.striped_receiver import StripedReceiver
 from tf_syncdist.transport.wire.striped_sender import StripedSender
 from tf_syncdist.transport.wire.striped_socket import HANDSHAKE_SECONDS, StripedSocket
-
-VARIABLE = "TF_SYNCDIST_CONNECTIONS"
-
-
-def fixed_connections() -> int:
-    """Returns the number of connections per direction that the user has set, or 0."""
-    if not (text := os.environ.get(VARIABLE)):
-        return 0
-    with contextlib.suppress(ValueError):
-        if 1 <= int(text) <= MAX_CONNECTIONS:
-            return int(text)
-    raise ValueError(
-        f"{VARIABLE} must be an integer from 1 to {MAX_CONNECTIONS}. Received: "
-        f"{VARIABLE}={text!r}. Unset it to choose the number automatically."
-    )
 
 
 class FurtherConnections:

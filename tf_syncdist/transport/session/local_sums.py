@@ -16,7 +16,8 @@ from tf_syncdist.transport.session.contributions import ContributionSender
 from tf_syncdist.transport.session.link import Link, Payload, SessionPart
 from tf_syncdist.transport.session.shard_link import ShardLink
 from tf_syncdist.transport.wire import messages
-from tf_syncdist.transport.wire.packing import copy_in
+from tf_syncdist.transport.wire.helper_threads import over_ranges
+from tf_syncdist.transport.wire.packing import copy_in, gather, scatter
 from tf_syncdist.transport.wire.shared_segment import Segment, SegmentError
 
 # Sending a smaller slice directly is faster than the extra round trip.
@@ -177,8 +178,8 @@ class LocalSumsClient(SessionPart):
             except SegmentError:
                 # The shard will request that worker's gradients directly.
                 continue
-            with np.errstate(over="ignore", invalid="ignore"):
-                total += values.view(part.dtype)
+            add = functools.partial(_add, total, values.view(part.dtype))
+            over_ranges(add, total.size, total.itemsize)
             message.contribution.others.append(other.worker)
         return messages.Parts(message, [total.view(np.uint8).data])
 
@@ -220,10 +221,7 @@ class LocalSumsClient(SessionPart):
         buffers = self._link.exchanges.destination(shard, result, result.bytes)
         if buffers is None:
             return values.copy().data
-        start = 0
-        for buffer in buffers:
-            np.frombuffer(buffer, np.uint8)[:] = values[start : start + buffer.nbytes]
-            start += buffer.nbytes
+        scatter(values, [np.frombuffer(buffer, np.uint8) for buffer in buffers])
         return buffers
 
     def _hand_on(self, shard: ShardLink, result: pb.Result, payload: Payload) -> None:
@@ -240,7 +238,7 @@ class LocalSumsClient(SessionPart):
         if not failed:
             buffers = [payload] if isinstance(payload, memoryview) else payload
             there = segment.data[part.offset : part.offset + part.nbytes]
-            np.concatenate([np.frombuffer(buffer, np.uint8) for buffer in buffers], out=there)
+            gather([np.frombuffer(buffer, np.uint8) for buffer in buffers], there)
         self._answer(shard, result, failed=failed)
 
     def _answer(self, shard: ShardLink, result: pb.Result, **what: bool) -> None:
@@ -249,6 +247,11 @@ class LocalSumsClient(SessionPart):
         )
         with self._changed:
             shard.send_urgent(pb.ToAggregator(local_result=answer))
+
+
+def _add(total: np.ndarray, values: np.ndarray, start: int, stop: int) -> None:
+    with np.errstate(over="ignore", invalid="ignore"):
+        total[start:stop] += values[start:stop]
 
 
 def _open(offer: bytes) -> Segment:

@@ -35,6 +35,7 @@ from tf_syncdist.transport.session.scatter import Scatter
 from tf_syncdist.transport.session.shard_link import ShardLink
 from tf_syncdist.transport.session.state_transfer import StateTransfer
 from tf_syncdist.transport.session.training_reports import TrainingReports
+from tf_syncdist.transport.wire.helper_threads import threads_per_stream
 
 __all__ = ["Session", "SessionConfig"]
 
@@ -249,7 +250,8 @@ class Session(Reconnecting):
                     return 0.0
                 # Probes bypass an emulated limit.
                 emulated = 8e-9 / config.limit_gbps if config.limit_gbps else 0.0
-                return max(link_speed.seconds_per_byte(to_peer, within_host), emulated)
+                threads = threads_per_stream(config.num_workers - 1)
+                return max(link_speed.seconds_per_byte(to_peer, within_host, threads), emulated)
         return 0.0
 
     def resign(self) -> None:

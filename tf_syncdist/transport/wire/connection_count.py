@@ -2,6 +2,9 @@
 
 A connection sends at most one window per round trip. More connections help only if the window, and
 not the path, limits the rate. A full path shows itself by a queue, which lengthens the round trip.
+
+On a short and fast path, the limit is instead the core that encrypts and copies. There, each
+connection has a thread at both ends, and a large message is divided among them.
 """
 
 import sys
@@ -31,6 +34,17 @@ _PACED_BURST_BYTES = 2**17
 _LARGE_WINDOW_BYTES = 2**18
 # New connections need several round trips to reach their rate, so the first increase is large.
 _FIRST_INCREASE = 4
+
+# More threads for one task gain little, because the memory's bandwidth limits them.
+MAX_THREADS = 8
+# The minimum size of the chunk that a thread gets of a divided message.
+MIN_PARALLEL_CHUNK_BYTES = 2**18
+# A host's worker and its aggregator each send to and receive from every peer.
+_TASKS_PER_PEER = 4
+# On a slower connection, about 2 Gb/s, one thread is mostly idle.
+_FAST_BYTES_PER_SECOND = 2**28
+# A connection's speed is judged by this much data, which is several times the kernel's buffers.
+_JUDGED_BYTES = 2**25
 
 
 class TcpState(NamedTuple):
@@ -132,6 +146,30 @@ def wanted_connections(
     if 2 * sum(state.is_window_limited(max_buffer_bytes) for state in states) <= len(states):
         return len(states)
     return min(max(_FIRST_INCREASE, 3 * len(states) // 2), MAX_CONNECTIONS)
+
+
+def parallel_connections(cores: int, num_peers: int) -> int:
+    """Returns how many connections with a thread each a host's cores allow per direction."""
+    return max(1, min(cores // (_TASKS_PER_PEER * max(1, num_peers)), MAX_THREADS))
+
+
+class SpeedCheck:
+    """Finds out from its large messages whether a connection is fast enough to occupy a core."""
+
+    def __init__(self) -> None:
+        self._nbytes, self._seconds, self._busy_since = 0, 0.0, 0.0
+
+    def is_fast(self, nbytes: int, seconds: float, state: TcpState) -> bool:
+        """Records a write that took `seconds`; returns `False` until enough have been recorded."""
+        self._nbytes += nbytes
+        self._seconds += seconds
+        if self._nbytes < _JUDGED_BYTES:
+            return False
+        # A write that fits into the buffer returns at once, whereas the kernel stays busy.
+        seconds = max(self._seconds, state.busy_seconds - self._busy_since)
+        is_fast = self._nbytes > _FAST_BYTES_PER_SECOND * seconds
+        self._nbytes, self._seconds, self._busy_since = 0, 0.0, state.busy_seconds
+        return is_fast
 
 
 def allowed_connections(num_workers: int, num_shards: int) -> int:

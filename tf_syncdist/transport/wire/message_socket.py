@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from google.protobuf.message import DecodeError, Message
 
 from tf_syncdist.cluster.linux_constants import TCP_NOTSENT_LOWAT, TCP_USER_TIMEOUT
+from tf_syncdist.cluster.ports import is_loopback
 from tf_syncdist.cluster.socket_owners import check_server
 from tf_syncdist.transport.wire import messages, tcp_info
 from tf_syncdist.transport.wire.connection_count import TcpState
@@ -130,6 +131,11 @@ class MessageSocket(FrameReader):
     def measure(self) -> TcpState:
         """Returns the kernel's measurements of the connection."""
         return tcp_info.measure(self._plain, self.message_rtt_seconds)
+
+    @property
+    def is_within_host(self) -> bool:
+        own, peer = self._plain.getsockname()[0], self._plain.getpeername()[0]
+        return own == peer or is_loopback(peer)
 
     def fileno(self) -> int:
         """Returns the descriptor, for polling."""

@@ -1,5 +1,6 @@
 """The sending end of a striped stream; see `striped_socket.py`."""
 
+import functools
 import select
 import threading
 import time
@@ -9,20 +10,17 @@ from tf_syncdist.transport.wire import tcp_info
 from tf_syncdist.transport.wire.connection_count import (
     MAX_CHUNK_BYTES,
     MIN_CHUNK_BYTES,
+    MIN_PARALLEL_CHUNK_BYTES,
+    SpeedCheck,
     TcpState,
     disproves_pacing,
     wanted_connections,
 )
 from tf_syncdist.transport.wire.frame_reader import skip
+from tf_syncdist.transport.wire.helper_threads import between, equal_ranges, threads_per_stream
 from tf_syncdist.transport.wire.message_socket import MessageSocket, buffers_of
 from tf_syncdist.transport.wire.messages import Sent
-from tf_syncdist.transport.wire.striped_socket import (
-    FILLER,
-    HEADER,
-    POLL_SECONDS,
-    StripedSocket,
-    prefix,
-)
+from tf_syncdist.transport.wire.striped_socket import FILLER, HEADER, POLL_SECONDS, StripedSocket
 from tf_syncdist.transport.wire.window_keeper import WindowKeeper
 
 # With several connections, each takes more data only while less than this is unsent. The rest stays
@@ -54,7 +52,8 @@ class StripedSender(StripedSocket):
         self._turns = [first]
         self._may_be_paced, self._first_probes = True, _FIRST_PROBES
         self._max_buffer_bytes = tcp_info.max_buffer_bytes()
-        self._shares_link = False
+        self._num_peers, self._speed = 1, SpeedCheck()
+        self._is_far = first.measure().is_far
         # What `send_now` has left: a connection with the rest of a chunk, and then further bytes.
         self._unfinished: MessageSocket | None = None
         self._left = b""
@@ -64,7 +63,9 @@ class StripedSender(StripedSocket):
 
     def share_link(self, connections: int) -> None:
         """Records how many streams share the link. On a long one, the kernel sizes the windows."""
-        self._shares_link = connections > 1
+        self._num_peers = connections
+        if not self._is_far:
+            self._connections[0].share_link(connections)
 
     def limit_unsent(self) -> None:
         """See `MessageSocket.limit_unsent`. With several connections, there always is a limit."""
@@ -80,18 +81,41 @@ class StripedSender(StripedSocket):
         unfinished, self._unfinished, self._left = self._unfinished, None, b""
         if unfinished is not None:
             unfinished.send()
-        is_large = sum(map(len, buffers)) > MIN_CHUNK_BYTES
+        nbytes = sum(map(len, buffers))
+        if not self._is_far and (nbytes >= 2 * MIN_PARALLEL_CHUNK_BYTES or len(self) == 1):
+            self._send_near(buffers, nbytes)
+            return
+        is_large = nbytes > MIN_CHUNK_BYTES
         while buffers:
             connected, limit = self._choose(POLL_SECONDS, is_large)
             if connected is None:
                 continue
-            chunk = prefix(buffers, limit)
+            chunk = between(buffers, 0, limit)
             nbytes = sum(map(len, chunk))
             self._write(connected, chunk, nbytes)
             skip(buffers, nbytes)
             if is_large and len(self._turns) == 1:
                 # A message of a single chunk finds its connection idle, and shows a limit only now.
                 self._reconsider([self._measure(connected)])
+
+    def _send_near(self, buffers: list[memoryview], nbytes: int) -> None:
+        """Sends on a path so short that no window limits it, but possibly the CPU."""
+        connections = self._turns[: max(1, nbytes // MIN_PARALLEL_CHUNK_BYTES)]
+        if len(connections) > 1:
+            ranges = equal_ranges(nbytes, len(connections))
+            with self._helpers.batch(on_error=self.close) as start:
+                for connected, (first, stop) in zip(connections, ranges, strict=True):
+                    header = self._begin_chunk(connected, stop - first, is_followed=stop < nbytes)
+                    start(functools.partial(connected.send, header, *between(buffers, first, stop)))
+        elif nbytes:
+            (connected,), began = connections, time.monotonic()
+            if nbytes > MIN_CHUNK_BYTES:
+                self._want(1)
+            connected.send(self._begin_chunk(connected, nbytes), *buffers)
+            is_divisible = nbytes >= 2 * MIN_PARALLEL_CHUNK_BYTES
+            seconds = time.monotonic() - began
+            if is_divisible and self._speed.is_fast(nbytes, seconds, connected.measure()):
+                self._want(threads_per_stream(self._num_peers))
 
     def send_now(self, *given: Sent) -> bool:
         """Sends what the kernel takes at once; if that is not all (`False`), call `send` soon."""
@@ -175,7 +199,7 @@ class StripedSender(StripedSocket):
         return next(iter(ready)), MIN_CHUNK_BYTES
 
     def _reconsider(self, states: list[TcpState]) -> None:
-        self._want(wanted_connections(states, self._max_buffer_bytes, self._shares_link))
+        self._want(wanted_connections(states, self._max_buffer_bytes, self._num_peers > 1))
 
     def _write(self, connected: MessageSocket, chunk: list[memoryview], nbytes: int) -> None:
         """Writes a chunk, and waits until it has left, unless the connections may be paced.
@@ -199,17 +223,21 @@ class StripedSender(StripedSocket):
             if count > 1 and self._first_probes and nbytes >= _PROBE_BYTES:
                 self._first_probes -= 1
 
-    def _begin_chunk(self, connected: MessageSocket, nbytes: int) -> bytes:
+    def _begin_chunk(
+        self, connected: MessageSocket, nbytes: int, is_followed: bool = False
+    ) -> bytes:
         """Records that a connection gets the next chunk, and returns that chunk's header."""
         # A receiver that is waiting notices new connections only after a chunk on an older one.
         if added := self._connections[len(self._turns) :]:
             self._turns += added
             for one in self._turns:
                 one.limit_unsent(_UNSENT_BYTES)
+            for one in () if self._is_far else added:
+                one.share_link(self._num_peers)
         # The small rest of a message does not count as a turn.
         if nbytes >= MIN_CHUNK_BYTES:
             self._turns.remove(connected)
             self._turns.append(connected)
         self._used.add(connected)
         self._number += 1
-        return HEADER.pack(self._number - 1, nbytes, self._wanted)
+        return HEADER.pack(self._number - 1, nbytes, self._wanted, is_followed)

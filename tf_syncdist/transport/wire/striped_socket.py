@@ -1,26 +1,29 @@
-"""One ordered byte stream on several TCP connections, for a path that a single one cannot fill.
+"""One ordered byte stream on several TCP connections, where a single one cannot fill the path.
 
 The sender cuts the stream into numbered chunks (`striped_sender.py`), and the receiver reads them
-in order (`striped_receiver.py`). If any connection breaks, the whole stream does.
+in order (`striped_receiver.py`). If any connection breaks, the whole stream does. On a short
+path, helper threads write and read the chunks of a large message at the same time.
 """
 
 import contextlib
 import select
 import struct
 import threading
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from typing import ClassVar
 
 from tf_syncdist.transport.wire.connection_count import MAX_CONNECTIONS, MAX_FURTHER_CONNECTIONS
+from tf_syncdist.transport.wire.helper_threads import HelperThreads
 from tf_syncdist.transport.wire.message_socket import LET_IN, MessageSocket
 
 # The deadline for each stage of a further connection's handshake.
 HANDSHAKE_SECONDS = 10.0
 
-# A chunk's number, its size, and how many connections the sender wants; 0 before any large message.
-HEADER = struct.Struct("<QII")
+# A chunk's number, its size, how many connections the sender wants (0 before any large message),
+# and whether the next chunk is being written at the same time, on another connection.
+HEADER = struct.Struct("<QIH?x")
 # A header without a chunk, which only keeps its connection from being idle.
-FILLER = HEADER.pack(0, 0, 0)
+FILLER = HEADER.pack(0, 0, 0, False)
 
 # Polling may miss that another thread has closed the socket, so it is repeated at this interval.
 POLL_SECONDS = 1.0
@@ -51,6 +54,7 @@ class StripedSocket:
         self._connections: tuple[MessageSocket, ...] = (first,)
         # The number of the next chunk, and the last request for connections.
         self._number = self._wanted = 0
+        self._helpers = HelperThreads("tf_syncdist_send" if self._SENDS else "tf_syncdist_receive")
 
     def __len__(self) -> int:
         return len(self._connections)
@@ -93,6 +97,7 @@ class StripedSocket:
             was_closed, self.is_closed = self.is_closed, True
         if was_closed:
             return
+        self._helpers.stop()
         for connected in self._connections:
             connected.close()
         for _ in self._connections[1:]:
@@ -113,14 +118,3 @@ class StripedSocket:
         if self.is_closed:
             raise ConnectionAbortedError("the connection is closed")
         return {by_descriptor[descriptor]: happened for descriptor, happened in found}
-
-
-def prefix(views: Sequence[memoryview], nbytes: int) -> list[memoryview]:
-    """Returns views of the first `nbytes` bytes of `views`."""
-    found = []
-    for view in views:
-        if nbytes <= 0:
-            break
-        found.append(view[:nbytes])
-        nbytes -= len(view)
-    return found
