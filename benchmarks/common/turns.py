@@ -36,6 +36,7 @@ class TurnProcess:
         give_up_at: The time.time() at which it has to exit by itself; it is given to it as a flag.
         environment: Additional environment variables.
         prefix: Words in front of the command, such as `Hosts.prefix`.
+        python: The interpreter.
     """
 
     def __init__(
@@ -47,13 +48,14 @@ class TurnProcess:
         give_up_at: float,
         environment: Mapping[str, str] | None = None,
         prefix: Sequence[str] = (),
+        python: str = sys.executable,
     ) -> None:
         self._give_up_at = give_up_at
         self._name = name
         self._log_file = directory / f"{name}.log"
         with self._log_file.open("wb") as log:
             self._process = subprocess.Popen(
-                [*prefix, sys.executable, "-m", module, *flags, f"--give_up_at={give_up_at}"],
+                [*prefix, python, "-m", module, *flags, f"--give_up_at={give_up_at}"],
                 cwd=_ROOT,
                 env={
                     "TF_CPP_MIN_LOG_LEVEL": "2",

@@ -1,128 +1,86 @@
-"""Checks tf-syncdist on the GPUs of this host, and compares both layouts with MirroredStrategy.
+"""Measures and checks tf-syncdist on the GPUs of this host. One GPU is enough.
 
     python -m benchmarks.gpu --json_out=gpu.json
 
-Each layout first trains a small model with the defaults, sparse gradients and accumulation, which
-must equal plain Keras. It then trains ResNet-50 with and without XLA, after which all replicas must
-have identical weights. Workers with one GPU also compile it in segments, as they do on several
-hosts. A profile shows what is copied between the host and the GPUs.
+Its sections are:
 
-Without a GPU, two logical CPU devices stand for GPUs. Pass --model=cnn or --quick there.
+* `steps`: the step of two workers, beside two processes that exchange nothing, and the same for
+  PyTorch with DDP over Gloo. The difference is what the exchange adds. The workers use shared
+  memory, or TCP with TLS on loopback as if they were two hosts. On one GPU, they share it.
+* `lost_worker`: how long a job of three workers stalls when one is killed.
+* `learners`: the throughput of several of Crossbow's learners on one GPU.
+* `layouts`: one worker per host and one per GPU, beside MirroredStrategy. It fails unless each
+  layout equals plain Keras on a small model, and keeps its replicas identical.
+
+The input is random, and Keras uses XLA as it does by default. All systems of a model stay in GPU
+memory while they take turns; on a small GPU, lower --batch_size or choose fewer --systems. Without
+a GPU, pass --quick.
 """
-
-from __future__ import annotations
 
 import json
 import os
 import pathlib
-import re
-import subprocess
 import sys
+from collections.abc import Sequence
 from typing import Any
 
-import numpy as np
 from absl import app, flags
 
 from benchmarks.common import quick
-from benchmarks.gpu import copies as gpu_copies
+from benchmarks.gpu import launching, layouts, settings, step_times
 from tf_syncdist.cluster import machine_gpus
 
-_STEPS = flags.DEFINE_integer("steps", 20, "Steps in each timed turn.", lower_bound=1)
-_TURNS = flags.DEFINE_integer("turns", 5, "Timed turns of each system.", lower_bound=1)
-_LONG_STEPS = flags.DEFINE_integer(
-    "long_steps", 300, "Steps before the weights are compared.", lower_bound=1
+_ALL_SECTIONS = ("steps", "lost_worker", "learners", "layouts")
+_COMPARED_MODELS = ("resnet50", "bert", "convnet")
+
+_SECTIONS = flags.DEFINE_list("sections", list(_ALL_SECTIONS), "What to measure.")
+_MODELS = flags.DEFINE_list(
+    "models", list(_COMPARED_MODELS), "For `steps`; `lost_worker` and `layouts` use the first."
 )
-_BATCH_SIZE = flags.DEFINE_integer("batch_size", 32, "Images per device.", lower_bound=1)
-_MODEL = flags.DEFINE_enum("model", "ResNet50", ["ResNet50", "cnn", "mlp"], "The timed model.")
+_LEARNER_MODEL = flags.DEFINE_enum("learner_model", "resnet32", settings.CASES, "For `learners`.")
 _TIMEOUT_SECONDS = flags.DEFINE_float("timeout_seconds", 1200, "Deadline of one job.")
-_JSON_OUT = flags.DEFINE_string("json_out", None, "File for the rows, if given.")
+_JSON_OUT = flags.DEFINE_string("json_out", None, "File for the results, if given.")
 
-_ROOT = pathlib.Path(__file__).resolve().parents[2]
-_PER_HOST = "one worker per host"
-# GPUs multiply float32 matrices with a 10-bit mantissa by default.
-_TOLERANCE = 1e-3
-
-
-def _layouts(gpus: int) -> dict[str, tuple[int, int]]:
-    """Returns the number of workers, and of devices per worker, for each job."""
-    devices = gpus or 2
-    # On a single GPU, two workers share it.
-    layouts = {_PER_HOST: (1, devices), "one worker per GPU": (max(devices, 2), 1)}
-    if gpus >= 4 or not (gpus or quick.QUICK.value):
-        # Only this job has both the sum over GPUs and the aggregator, as a job of two hosts does.
-        layouts["two workers, several GPUs each"] = (2, gpus // 2 or 2)
-    return layouts
-
-
-def _job(workers: int, devices: int, gpus: int) -> list[dict[str, Any]]:
-    """Runs a job, and returns each worker's measurements."""
-    command = [sys.executable, "-m", "tf_syncdist.launch", f"--num_workers={workers}"]
-    if gpus > 1:
-        command.append(f"--gpus_per_worker={devices}")
-    command += ["-m", "benchmarks.gpu.worker", f"--logical_devices={0 if gpus else devices}"]
-    command += [f"--{f.name}={f.value}" for f in (_STEPS, _TURNS, _LONG_STEPS, _BATCH_SIZE, _MODEL)]
-    job = subprocess.run(
-        command,
-        cwd=_ROOT,
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        text=True,
-        errors="replace",
-        timeout=_TIMEOUT_SECONDS.value,
+for _name, _choices in (("sections", _ALL_SECTIONS), ("models", _COMPARED_MODELS)):
+    flags.register_validator(
+        _name,
+        lambda names, choices=_choices: names and set(names) <= set(choices),
+        f"Choose from {', '.join(_choices)}.",
     )
-    found = re.findall(r"^\[worker \d+\] measured (\{.*\})$", job.stdout, re.M)
-    if job.returncode or len(found) != workers:
-        sys.exit(f"failed with status {job.returncode}:\n{job.stdout[-4000:]}")
-    return [json.loads(line) for line in found]
 
 
-def _print_times(jobs: dict[str, list[dict[str, Any]]]) -> None:
-    mirrored = jobs[_PER_HOST][0]["milliseconds"]["MirroredStrategy"]
-    print(f"{'system':44} ms/step  to MirroredStrategy")
-    for layout, workers in jobs.items():
-        for system, milliseconds in workers[0]["milliseconds"].items():
-            name = system.replace("tf-syncdist", layout)
-            print(f"{name:44} {milliseconds:7.1f}  {milliseconds / mirrored:.2f}")
+def _lost_worker(model: str) -> dict[str, Any]:
+    arguments = ["--num_workers=3", "-m", "benchmarks.gpu.lost_worker", *settings.flags_for(model)]
+    first, second = launching.measurements(arguments, 2, _TIMEOUT_SECONDS.value)
+    if first["weights_sha256"] != second["weights_sha256"]:
+        sys.exit("the weights of the two surviving workers differ")
+    print(
+        f"{model}: losing one of three workers stalls the job for {first['stall_seconds']:.1f} s. "
+        f"A step takes {first['before_ms']:.1f} ms before, and {first['after_ms']:.1f} ms after.\n",
+        flush=True,
+    )
+    return first
 
 
-def _check(layout: str, workers: list[dict[str, Any]], reference: list[float]) -> bool:
-    """Prints the checks of one layout; returns whether all have passed."""
-    checks = {
-        "equals plain Keras": all(
-            np.allclose(w["small_model"], reference, atol=_TOLERANCE) for w in workers
-        ),
-        "compiled by XLA": all(worker["is_compiled"] for worker in workers),
-        "identical replicas": len({sha256 for w in workers for sha256 in w["weights_sha256"]}) == 1,
-        "finite weights": all(worker["finite"] for worker in workers),
-    }
-    print(f"\n{layout}, {workers[0]['gradient_megabytes']:.1f} MB of gradients:")
-    for name, has_passed in checks.items():
-        print(f"  {name}: {'yes' if has_passed else 'NO'}")
-    for kind, name in gpu_copies.KINDS.items():
-        copies = workers[0]["copies"][kind]
-        print(
-            f"  one worker's copies {name} in a step: {copies['copies']:.0f}, "
-            f"{copies['megabytes']:.1f} MB, {copies['milliseconds']:.2f} ms"
-        )
-    return all(checks.values())
-
-
-def main(argv: list[str]) -> None:
+def main(argv: Sequence[str]) -> None:
     if len(argv) > 1:
         raise app.UsageError(f"Expected only flags, received {argv[1:]}; remove them.")
-    quick.shrink(steps=2, turns=1, long_steps=3, batch_size=4, model="mlp")
-    gpus, jobs = len(machine_gpus.find(os.environ)), {}
-    for layout, (workers, devices) in _layouts(gpus).items():
-        print(f"{layout} ...", file=sys.stderr, flush=True)
-        jobs[layout] = _job(workers, devices, gpus)
-    (local,) = jobs[_PER_HOST]
-    print(f"devices: {', '.join(local['devices']) or 'logical CPU devices'}\n")
-    _print_times(jobs)
-    failed = [name for name, job in jobs.items() if not _check(name, job, local["reference"])]
-    if _JSON_OUT.value:
-        pathlib.Path(_JSON_OUT.value).write_text(json.dumps(jobs, indent=2) + "\n")
-    if failed:
+    quick.shrink(steps=3, turns=1, batch_size=4, learners=["2"])
+    quick.shrink(models=["convnet"], learner_model="convnet")
+    gpus, seconds, models = machine_gpus.find(os.environ), _TIMEOUT_SECONDS.value, _MODELS.value
+    print(f"GPUs: {', '.join(gpu.model or gpu.label for gpu in gpus) or 'none'}\n", flush=True)
+    sections = {
+        "steps": lambda: {m: step_times.of_two_workers(m, gpus, seconds) for m in models},
+        "lost_worker": lambda: _lost_worker(models[0]),
+        "learners": lambda: step_times.of_learners(_LEARNER_MODEL.value, gpus, seconds),
+        "layouts": lambda: layouts.measure(models[0], len(gpus), seconds),
+    }
+    results = {}
+    for section in _SECTIONS.value:
+        results[section] = sections[section]()
+        if _JSON_OUT.value:
+            pathlib.Path(_JSON_OUT.value).write_text(json.dumps(results, indent=2) + "\n")
+    if failed := layouts.failed(results.get("layouts", {})):
         sys.exit(f"a check has failed for: {'; '.join(failed)}")
 
 

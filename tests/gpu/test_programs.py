@@ -65,6 +65,8 @@ def test_verify_finds_the_quickstart_equal_to_plain_keras(tmp_path: Path) -> Non
 @pytest.mark.slow("benchmark")
 def test_the_hardware_check_passes(tmp_path: Path) -> None:
     output = run_module(tmp_path, "benchmarks.gpu", "--quick", "--json_out=gpu.json")
-    assert "XLA in segments" in output
-    layouts = json.loads((tmp_path / "gpu.json").read_text()).values()
+    assert "tf-syncdist, TCP with TLS" in output
+    results = json.loads((tmp_path / "gpu.json").read_text())
+    assert results.keys() == {"steps", "lost_worker", "learners", "layouts"}
+    layouts = results["layouts"].values()
     assert [[len(w["devices"]) for w in workers] for workers in layouts] == [[2], [1, 1]]
