@@ -13,7 +13,7 @@ from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.wire import helper_threads, int8_blocks
 
 # What a value is on the wire, and what its sum is.
-DTYPES = {
+DTYPES: dict[int, tuple[np.dtype, np.dtype]] = {
     pb.FLOAT32: (np.dtype("<f4"), np.dtype("<f4")),
     pb.FLOAT64: (np.dtype("<f8"), np.dtype("<f8")),
     pb.INT32: (np.dtype("<i4"), np.dtype("<i4")),
@@ -25,7 +25,7 @@ DTYPES = {
 }
 
 # How many values an element on the wire stands for, if not one.
-VALUES = {pb.UINT64: int8_blocks.VALUES}
+VALUES: dict[int, int] = {pb.UINT64: int8_blocks.VALUES}
 
 # A conversion passes over its values several times, so it takes this many at a time, which stay in
 # the cache. With fewer, the threads would wait for the GIL between the passes.
