@@ -13,7 +13,7 @@ from tf_syncdist.transport.session import shared_memory as worker_memory
 from tf_syncdist.transport.session.results import Received, results_in_place
 from tf_syncdist.transport.session.session import Session
 from tf_syncdist.transport.wire import messages
-from tf_syncdist.transport.wire.packing import copy_out, header_of
+from tf_syncdist.transport.wire.packing import copies_out, copy, header_of
 from tf_syncdist.transport.wire.shared_segment import Segment, host_id
 
 from .hostile import hello, joined
@@ -106,7 +106,7 @@ def test_slices_may_lie_anywhere(
     flat = [array.reshape(-1) for array in arrays]
     in_place = results_in_place(way, [(way.slices[n], received[n]) for n in order])
     for number in order:
-        copy_out(way.slices[number], received[number].payload, flat, in_place)
+        copy(copies_out(way.slices[number], received[number].payload, flat, in_place))
     assert len({id(tensor.base) for tensor in in_place.values()}) == bool(in_place)
     segment.close()
     for number, part in enumerate(way.slices):

@@ -433,10 +433,9 @@ def test_several_threads_copy_a_slice_exactly(monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setenv(VARIABLE, "3")
     rng = np.random.default_rng(0)
     buffers = [rng.integers(256, size=n, dtype=np.uint8) for n in (5, 0, 2**20 + 3, 64, 2**20, 1)]
-    data, copies = np.zeros(sum(map(len, buffers)), np.uint8), list(map(np.zeros_like, buffers))
-    packing.gather(buffers, data)
-    packing.scatter(data, copies)
-    assert data.tobytes() == b"".join(buffers) == b"".join(copies)
+    data = np.zeros(sum(map(len, buffers)), np.uint8)
+    packing.copy(list(zip(packing.divided_like(data, buffers), buffers, strict=True)))
+    assert data.tobytes() == b"".join(buffers)
 
 
 def test_a_fast_link_gets_more_connections_if_the_hosts_have_spare_cores(

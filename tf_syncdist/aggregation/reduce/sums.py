@@ -30,6 +30,8 @@ VALUES: dict[int, int] = {pb.UINT64: int8_blocks.VALUES}
 # A conversion passes over its values several times, so it takes this many at a time, which stay in
 # the cache. With fewer, the threads would wait for the GIL between the passes.
 _BLOCK_VALUES = 2**17
+# A sum with conversions takes at least this many times as long as one without.
+_CONVERSION_COST = 2
 
 
 class Term(NamedTuple):
@@ -116,7 +118,8 @@ def add_terms(
         for first, last in helper_threads.equal_ranges(stop - start, blocks):
             add_block(start + first, start + last)
 
-    helper_threads.over_ranges(add_range, size, unit * DTYPES[out.dtype][1].itemsize)
+    value_bytes = DTYPES[out.dtype][1].itemsize * (_CONVERSION_COST if converts else 1)
+    helper_threads.over_ranges(add_range, size, unit * value_bytes)
 
 
 def add(total: np.ndarray, first: np.ndarray | None, values: np.ndarray) -> None:

@@ -22,7 +22,7 @@ from tf_syncdist.transport.session.link import Link, SessionPart
 from tf_syncdist.transport.session.shard_link import ShardLink
 from tf_syncdist.transport.session.state_transfer import Spec
 from tf_syncdist.transport.wire import messages
-from tf_syncdist.transport.wire.packing import buffers_of, copy_out
+from tf_syncdist.transport.wire.packing import buffers_of, copies_out, copy
 
 _WINDOW_BYTES = 16 * 2**20
 
@@ -143,7 +143,7 @@ class CenterClient(SessionPart):
                         f"model. Received: {len(payload)}. Every task must run the same version of "
                         "tf_syncdist."
                     )
-                copy_out(part, payload, found)
+                copy(copies_out(part, payload, found))
                 staleness = max(staleness, answer.staleness)
                 too_stale += answer.verdict == pb.CENTER_TOO_STALE
                 pending[part.shard] -= part.nbytes

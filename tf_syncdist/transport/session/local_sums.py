@@ -17,7 +17,7 @@ from tf_syncdist.transport.session.link import Link, Payload, SessionPart
 from tf_syncdist.transport.session.shard_link import ShardLink
 from tf_syncdist.transport.wire import messages
 from tf_syncdist.transport.wire.helper_threads import over_ranges
-from tf_syncdist.transport.wire.packing import copy_in, gather, scatter
+from tf_syncdist.transport.wire.packing import copy, copy_in, divided_like
 from tf_syncdist.transport.wire.shared_segment import Segment, SegmentError
 
 # Sending a smaller slice directly is faster than the extra round trip.
@@ -221,7 +221,8 @@ class LocalSumsClient(SessionPart):
         buffers = self._link.exchanges.destination(shard, result, result.bytes)
         if buffers is None:
             return values.copy().data
-        scatter(values, [np.frombuffer(buffer, np.uint8) for buffer in buffers])
+        targets = [np.frombuffer(buffer, np.uint8) for buffer in buffers]
+        copy(list(zip(targets, divided_like(values, targets), strict=True)))
         return buffers
 
     def _hand_on(self, shard: ShardLink, result: pb.Result, payload: Payload) -> None:
@@ -238,7 +239,8 @@ class LocalSumsClient(SessionPart):
         if not failed:
             buffers = [payload] if isinstance(payload, memoryview) else payload
             there = segment.data[part.offset : part.offset + part.nbytes]
-            gather([np.frombuffer(buffer, np.uint8) for buffer in buffers], there)
+            sources = [np.frombuffer(buffer, np.uint8) for buffer in buffers]
+            copy(list(zip(divided_like(there, sources), sources, strict=True)))
         self._answer(shard, result, failed=failed)
 
     def _answer(self, shard: ShardLink, result: pb.Result, **what: bool) -> None:

@@ -1,7 +1,7 @@
 """Stores the all-reduce results that a worker receives, and writes them into tensors."""
 
 import collections
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -147,25 +147,28 @@ def flattened(outputs: Sequence[Output]) -> list[Any]:
     return [output.reshape(-1) if isinstance(output, np.ndarray) else output for output in outputs]
 
 
-def copy_result(
-    part: Slice, received: Received, flat: Sequence[Any], but: Collection[int] = ()
+def copy_results(
+    results: Iterable[tuple[Slice, Received]], flat: Sequence[Any], but: Collection[int] = ()
 ) -> None:
-    """Copies a slice's result into the flat output tensors, except those indexed in `but`."""
-    message, payload, _ = received
-    if not isinstance(payload, memoryview):
-        return  # The result was received directly into the tensors.
-    if not message.row_elements and len(payload) not in (0, part.nbytes):
-        raise ServiceError(
-            f"Expected {part.nbytes} bytes for slice {part.index} of an all-reduce. Received: "
-            f"{len(payload)}. Every worker must run the same program with the same versions."
-        )
-    if part.row_elements:
-        _collect_rows(part, message, payload, flat[part.spans[0].tensor])
-    elif payload:
-        packing.copy_out(part, payload, flat, but)
-    else:
-        for tensor, start, stop in part.spans:
-            flat[tensor][start:stop] = 0
+    """Copies results into the flat output tensors, except those indexed in `but`."""
+    copies: list[packing.Copy] = []
+    for part, (message, payload, _) in results:
+        if not isinstance(payload, memoryview):
+            continue  # The result was received directly into the tensors.
+        if not message.row_elements and len(payload) not in (0, part.nbytes):
+            raise ServiceError(
+                f"Expected {part.nbytes} bytes for slice {part.index} of an all-reduce. Received: "
+                f"{len(payload)}. Every worker must run the same program with the same versions."
+            )
+        if part.row_elements:
+            _collect_rows(part, message, payload, flat[part.spans[0].tensor])
+        elif payload:
+            copies += packing.copies_out(part, payload, flat, but)
+        else:
+            for tensor, start, stop in part.spans:
+                flat[tensor][start:stop] = 0
+    if copies:
+        packing.copy(copies)
 
 
 def _collect_rows(

@@ -7,6 +7,7 @@ the socket calls release the GIL, so each part can use a core of its own.
 import contextlib
 import functools
 import itertools
+import math
 import os
 import queue
 import threading
@@ -23,7 +24,10 @@ from tf_syncdist.transport.wire.connection_count import (
 
 VARIABLE = "TF_SYNCDIST_CONNECTIONS"
 
-# Copying or summing a smaller part takes about as long as waking a thread.
+# Each thread delays a task by as long as copying this much takes, because the threads wake and get
+# the GIL one after the other. So their best number grows with the square root of the task's size.
+_WAKE_BYTES = 2**20
+# The limit for a number of threads that the user has set.
 _MIN_PART_BYTES = 2**19
 # Parts start at a multiple of this many elements, so that no two share a cache line.
 _ALIGNMENT = 64
@@ -137,11 +141,20 @@ def equal_ranges(size: int, count: int) -> list[tuple[int, int]]:
     return list(itertools.pairwise([*starts, size]))
 
 
+def _memory_thread_count(nbytes: int) -> int:
+    if nbytes < 2 * _MIN_PART_BYTES:
+        return 1
+    if fixed := fixed_connections():
+        return min(fixed, nbytes // _MIN_PART_BYTES)
+    return min(math.isqrt(nbytes // _WAKE_BYTES), _cores() // 2, MAX_THREADS)
+
+
 def over_ranges(work: Callable[[int, int], object], size: int, item_bytes: int = 1) -> None:
-    """Calls `work(start, stop)` for parts of `range(size)`, on several threads if that pays."""
-    count = size * item_bytes // _MIN_PART_BYTES
-    if count > 1:
-        count = min(count, fixed_connections() or min(_cores() // 2, MAX_THREADS))
+    """Calls `work(start, stop)` for parts of `range(size)`, on several threads if that pays.
+
+    The work on one item takes about as long as copying `item_bytes`.
+    """
+    count = _memory_thread_count(size * item_bytes)
     if count < 2:
         work(0, size)
         return

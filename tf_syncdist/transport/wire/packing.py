@@ -1,5 +1,6 @@
 """Slices in memory: the pieces of tensors that they are made of, one after the other."""
 
+import itertools
 from collections.abc import Collection, Mapping, Sequence
 
 import numpy as np
@@ -9,6 +10,12 @@ from tf_syncdist.propagation.rows import Rows
 from tf_syncdist.propagation.slices import ExchangePlan, Slice
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.wire.helper_threads import between, over_ranges
+
+# NumPy releases the GIL for a copy. Getting it back can take longer than copying this much.
+_MIN_RELEASING_BYTES = 2**17
+
+# A target and a source: contiguous byte arrays of the same size.
+type Copy = tuple[np.ndarray, np.ndarray]
 
 
 def header_of(part: Slice, plan: ExchangePlan, run: int, exchange: int) -> pb.Contribution:
@@ -43,40 +50,40 @@ def buffers_of(
 
 def copy_in(part: Slice, flat: Mapping[int, np.ndarray], data: np.ndarray) -> None:
     """Writes a slice of some tensors into as many bytes."""
-    gather(buffers_of(part, flat), data)
+    buffers = buffers_of(part, flat)
+    copy(list(zip(divided_like(data, buffers), buffers, strict=True)))
 
 
-def copy_out(
+def copies_out(
     part: Slice, payload: memoryview, flat: Sequence[np.ndarray], but: Collection[int] = ()
-) -> None:
-    """Writes the bytes of a slice into tensors, but for some of them."""
-    data, buffers = np.frombuffer(payload, np.uint8), buffers_of(part, flat)
-    if not but:
-        scatter(data, buffers)
-        return
-    start = 0
-    for span, buffer in zip(part.spans, buffers, strict=True):
-        if span.tensor not in but:
-            buffer[...] = data[start : start + buffer.nbytes]
-        start += buffer.nbytes
+) -> list[Copy]:
+    """Returns the copies that write a slice's bytes into its tensors, except those in `but`."""
+    buffers = buffers_of(part, flat)
+    pairs = zip(buffers, divided_like(np.frombuffer(payload, np.uint8), buffers), strict=True)
+    return [pair for span, pair in zip(part.spans, pairs, strict=True) if span.tensor not in but]
 
 
-def gather(buffers: Sequence[np.ndarray], data: np.ndarray) -> None:
-    """Copies consecutive byte arrays into `data`, which has their total size."""
-
-    def copy(start: int, stop: int) -> None:
-        whole = stop - start == len(data)
-        np.concatenate(buffers if whole else between(buffers, start, stop), out=data[start:stop])
-
-    over_ranges(copy, len(data))
+def divided_like(data: np.ndarray, buffers: Sequence[np.ndarray]) -> list[np.ndarray]:
+    """Returns consecutive views of `data` with the sizes of `buffers`."""
+    ends = itertools.accumulate(map(len, buffers), initial=0)
+    return [data[start:stop] for start, stop in itertools.pairwise(ends)]
 
 
-def scatter(data: np.ndarray, buffers: Sequence[np.ndarray]) -> None:
-    """Copies `data` into consecutive byte arrays."""
+def copy(copies: Sequence[Copy]) -> None:
+    """Executes copies, on several threads if they are large."""
+    targets, sources = [target for target, _ in copies], [source for _, source in copies]
+    nbytes = sum(map(len, targets))
 
-    def copy(start: int, stop: int) -> None:
-        for buffer in buffers if stop - start == len(data) else between(buffers, start, stop):
-            buffer[...] = data[start : start + len(buffer)]
-            start += len(buffer)
+    def copy_range(start: int, stop: int) -> None:
+        if stop - start == nbytes:
+            for target, source in copies:
+                target[...] = source
+            return
+        pairs = zip(between(targets, start, stop), between(sources, start, stop), strict=True)
+        for target, source in pairs:
+            if len(target) < _MIN_RELEASING_BYTES:
+                target.data[:] = source.data
+            else:
+                target[...] = source
 
-    over_ranges(copy, len(data))
+    over_ranges(copy_range, nbytes)
