@@ -6,7 +6,8 @@ Its sections are:
 
 * `steps`: the step of two workers, beside two processes that exchange nothing, and the same for
   PyTorch with DDP over Gloo. The difference is what the exchange adds. The workers use shared
-  memory, or TCP with TLS on loopback as if they were two hosts. On one GPU, they share it.
+  memory, or TCP with TLS on loopback as if they were two hosts with half of the cores each.
+  On one GPU, they share it.
 * `lost_worker`: how long a job of three workers stalls when one is killed.
 * `learners`: the throughput of several of Crossbow's learners on one GPU.
 * `layouts`: one worker per host and one per GPU, beside MirroredStrategy. It fails unless each

@@ -11,8 +11,7 @@ import tensorflow as tf
 from absl import app, flags
 
 import tf_syncdist
-from benchmarks.gpu import models, settings
-from tf_syncdist.cluster import ports, roles
+from benchmarks.gpu import models, settings, two_hosts
 
 _MODEL = flags.DEFINE_string("model", None, "See `settings.py`.", required=True)
 _SYSTEM = flags.DEFINE_enum("system", "plain", ["plain", "host", "tls", "learners"], "Strategy.")
@@ -28,10 +27,8 @@ def _strategy() -> tf.distribute.Strategy:
     if _SYSTEM.value == "learners":
         return tf_syncdist.ModelAveragingStrategy(learners_per_device=_LEARNERS.value)
     if _SYSTEM.value == "tls":
-        # Each loopback address then counts as a host, which needs no root.
-        roles.machine_of = ports.host_of
-    transport = "tcp" if _SYSTEM.value == "tls" else "auto"
-    return tf_syncdist.SyncReplicasStrategy(transport=transport, detection_seconds=60)
+        two_hosts.emulate()
+    return tf_syncdist.SyncReplicasStrategy(detection_seconds=60)
 
 
 def _await_turn(*_: object) -> None:
