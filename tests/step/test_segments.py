@@ -142,3 +142,32 @@ def test_only_equal_segments_share_a_compiled_function(slopes, is_shared):
         seed.assign(value)
     for found, gradient in zip([*split(x), *split(x)], expected, strict=True):
         np.testing.assert_allclose(found, gradient, rtol=1e-3, atol=1e-3)
+
+
+def test_on_a_gpu_a_normalized_layer_keeps_only_its_narrow_output_for_the_backward_pass():
+    rows, blocks, policy = 64, 4, {"dtype": "mixed_bfloat16"}
+    stack = [
+        (L.Dense(WIDTH, **policy), L.BatchNormalization(**policy), L.ReLU(**policy))
+        for _ in range(blocks)
+    ]
+    model = keras.Sequential([keras.Input((WIDTH,)), *tf.nest.flatten(stack)])
+    variables, pairs = [v.value for v in model.trainable_variables], []
+
+    def backward(x):
+        with tf.GradientTape() as tape:
+            loss = tf.reduce_sum(model(x, training=True))
+        gradients = tape.gradient(loss, variables)
+        pairs[:] = [(v, [g]) for v, g in zip(variables, gradients, strict=True)]
+        return gradients
+
+    spec = tf.TensorSpec((rows, WIDTH))
+    whole = tf.function(backward, jit_compile=True, autograph=False).get_concrete_function(spec)
+
+    def passed_dtypes(on_gpu):
+        _, calls = in_segments(whole, spec, pairs, on_gpu)
+        return [t.dtype for op in calls for t in op.outputs if t.shape == spec.shape]
+
+    assert tf.float32 in passed_dtypes(on_gpu=False)
+    # One activation and one gradient for each block.
+    assert set(passed_dtypes(on_gpu=True)) == {tf.bfloat16}
+    assert len(passed_dtypes(on_gpu=True)) <= 2 * blocks

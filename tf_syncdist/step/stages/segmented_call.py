@@ -12,7 +12,7 @@ import tensorflow as tf
 
 from tf_syncdist.propagation.layer_groups import layer_groups
 from tf_syncdist.propagation.link_speed import UNMEASURED, LinkSpeed
-from tf_syncdist.step.stages import shape_values
+from tf_syncdist.step.stages import recomputation, shape_values
 from tf_syncdist.step.stages.segment_plan import LayerGroup, Node, assign_segments
 from tf_syncdist.step.stages.step_cutter import StepCutter
 from tf_syncdist.tf_internals.graph_analysis import graph_effects
@@ -43,7 +43,8 @@ def call_in_segments(
         traced: A concrete function with a forward and a backward pass.
         arguments: Its flat tensor arguments.
         gradients: Each trained variable, with the tensors of `traced` that hold its gradient.
-        on_gpu: Whether to keep shapes from passing through the host; see `shape_values.py`.
+        on_gpu: Whether to keep shapes from passing through the host (`shape_values.py`), and to
+            save memory by repeating operations (`recomputation.py`).
         link: Decides how small a group of layers may be.
     """
     cutter = StepCutter(traced)
@@ -62,7 +63,11 @@ def call_in_segments(
         members.setdefault(segment, []).append(op)
 
     known = dict(zip(cutter.arguments, arguments, strict=True))
-    derived = shape_values.derived_operations(operations) if on_gpu else set()
+    derived: set[str] = set()
+    if on_gpu:
+        bound = {op.name for op, node in zip(operations, nodes, strict=True) if node.is_bound}
+        derived = shape_values.derived_operations(operations)
+        derived |= recomputation.cheap_operations(operations, bound)
     bodies = {segment: _with_repeated(ops, derived, numbers) for segment, ops in members.items()}
     returned = {tensor.name for tensor in outputs}
     passed: dict[str, tf.Tensor] = {}
