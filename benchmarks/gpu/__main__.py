@@ -21,6 +21,7 @@ a GPU, pass --quick.
 import json
 import os
 import pathlib
+import signal
 import sys
 from collections.abc import Sequence
 from typing import Any
@@ -39,9 +40,11 @@ _MODELS = flags.DEFINE_list(
     "models", list(_COMPARED_MODELS), "For `steps`; `lost_worker` and `layouts` use the first."
 )
 _LEARNER_MODEL = flags.DEFINE_enum("learner_model", "resnet32", settings.CASES, "For `learners`.")
-_TIMEOUT_SECONDS = flags.DEFINE_float("timeout_seconds", 1200, "Deadline of one job.")
+_TIMEOUT_SECONDS = flags.DEFINE_float("timeout_seconds", 1200, "Limit for one job.", lower_bound=1)
 _JSON_OUT = flags.DEFINE_string("json_out", None, "File for the results, if given.")
 
+for _module in (quick, settings, step_times):
+    flags.adopt_module_key_flags(_module)
 for _name, _choices in (("sections", _ALL_SECTIONS), ("models", _COMPARED_MODELS)):
     flags.register_validator(
         _name,
@@ -63,12 +66,24 @@ def _lost_worker(model: str) -> dict[str, Any]:
     return first
 
 
+def _save(results: dict[str, Any]) -> None:
+    try:
+        if _JSON_OUT.value:
+            pathlib.Path(_JSON_OUT.value).write_text(json.dumps(results, indent=2) + "\n")
+    except OSError as error:
+        raise app.UsageError(f"Cannot write --json_out: {error}") from None
+
+
 def main(argv: Sequence[str]) -> None:
     if len(argv) > 1:
         raise app.UsageError(f"Expected only flags, received {argv[1:]}; remove them.")
     quick.shrink(steps=3, turns=1, batch_size=4, learners=["2"])
     quick.shrink(models=["convnet"], learner_model="convnet")
     gpus, seconds, models = machine_gpus.find(os.environ), _TIMEOUT_SECONDS.value, _MODELS.value
+    if not (gpus or quick.QUICK.value or _MODELS.present):
+        raise app.UsageError("This host has no GPU. Pass --quick, or --models for its CPUs.")
+    # The jobs have their own sessions, and end only while the stack unwinds.
+    signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
     print(f"GPUs: {', '.join(gpu.model or gpu.label for gpu in gpus) or 'none'}\n", flush=True)
     sections = {
         "steps": lambda: {m: step_times.of_two_workers(m, gpus, seconds) for m in models},
@@ -76,11 +91,11 @@ def main(argv: Sequence[str]) -> None:
         "learners": lambda: step_times.of_learners(_LEARNER_MODEL.value, gpus, seconds),
         "layouts": lambda: layouts.measure(models[0], len(gpus), seconds),
     }
-    results = {}
+    results: dict[str, Any] = {}
+    _save(results)
     for section in _SECTIONS.value:
         results[section] = sections[section]()
-        if _JSON_OUT.value:
-            pathlib.Path(_JSON_OUT.value).write_text(json.dumps(results, indent=2) + "\n")
+        _save(results)
     if failed := layouts.failed(results.get("layouts", {})):
         sys.exit(f"a check has failed for: {'; '.join(failed)}")
 
