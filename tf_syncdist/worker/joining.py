@@ -21,6 +21,7 @@ from tf_syncdist.errors import ClusterConfigError
 from tf_syncdist.tf_internals import devices, graph_adapter
 from tf_syncdist.transport.connection.slot_request import request_worker_slot
 from tf_syncdist.transport.wire.credentials import Credentials
+from tf_syncdist.transport.wire.helper_threads import fixed_connections
 from tf_syncdist.worker import launched_cluster
 from tf_syncdist.worker.membership import Membership, say
 from tf_syncdist.worker.options import ConnectionOptions
@@ -37,6 +38,8 @@ def resolve(
 
     `max_workers` limits the size of an elastic job; `None` means the size of the cluster spec.
     """
+    # The aggregator would reject an invalid value too, but that looks like a failed start.
+    fixed_connections()
     if roles.is_child_of_worker():
         return roles.resolve()
     text = os.environ.get(JOIN_VARIABLE, "").strip()
