@@ -2,7 +2,11 @@
 
 import re
 
+import numpy as np
 import pytest
+
+from tf_syncdist.step.runtime.nan_origin import NanOrigin
+from tf_syncdist.step.traced_step import TracedStep
 
 pytestmark = pytest.mark.timeout(560)
 
@@ -53,3 +57,11 @@ def test_nan_names_its_worker_and_spares_the_last_finite_checkpoint(jobs, name):
     ((epoch, largest),) = job.common("nan", "saved")
     assert epoch == 1 and largest < 1
     assert sorted(file.suffix for file in (job.directory / "nan").iterdir()) == [".aside", ".npz"]
+
+
+@pytest.mark.parametrize(("dtype", "names_overflow"), [("float16", True), ("float32", False)])
+def test_the_warning_names_an_overflow_of_compressed_gradients(dtype, names_overflow):
+    sent = {0: np.full(3, np.inf, dtype)}
+    warning = NanOrigin(worker=1).on_sent(0, TracedStep(), 0, sent, count=1)
+    assert warning.startswith("worker 1 has computed NaN or Inf")
+    assert ("overflows above 65,504" in warning) == names_overflow

@@ -46,6 +46,12 @@ class NanOrigin:
             return ""
         self._has_warned_of.add(name)
         place = f"the gradient of {name!r}" if name else "a value that all workers sum"
+        if getattr(sent[number], "dtype", None) == np.float16:
+            return (
+                f"worker {self._worker} has computed NaN or Inf in {place} in step {step}. It is "
+                'sent as float16, which overflows above 65,504; use compression="bfloat16". If '
+                "that does not help, check the data and the learning rate"
+            )
         return (
             f"worker {self._worker} has computed NaN or Inf in {place} in step {step}. If no "
             "other worker reports that, check its input and its hardware; otherwise the data and "
