@@ -30,6 +30,15 @@ DRAWS = {
         counter="model",
         observers=("LateSetting", "LongHistory", "Stopwatch"),
     ),
+    "augmented_pipeline_that_the_job_has_looked_at": Draw(
+        interruption="sigterm",
+        epoch=2,
+        step=4,
+        data="dataset",
+        shuffle=True,
+        normalization="trainable",
+        random_layer="pipeline",
+    ),
     "step_counter_of_a_restarted_chief": Draw(
         interruption="restart_chief", epoch=1, step=2, rate="StepCounter", counter="class"
     ),

@@ -18,10 +18,10 @@ from tf_syncdist.data.iterators import WorkerDataset
 from tf_syncdist.data.order import own_data, own_generators, reordering
 from tf_syncdist.data.order.input_order import InputOrder, Inputs
 from tf_syncdist.data.order.outline import Outline, outline_of
-from tf_syncdist.data.peeking import first_without_caches, read_first
+from tf_syncdist.data.peeking import read_first
 from tf_syncdist.data.py_datasets import OrderedPyDataset, replay_validations
 from tf_syncdist.data.py_datasets import Window as Window
-from tf_syncdist.data.seeking.pipeline_facts import can_be_restarted, has_generator_source
+from tf_syncdist.data.seeking.pipeline_facts import has_generator_source
 from tf_syncdist.data.sources.batch_turns import Turns
 from tf_syncdist.data.sources.torch_loaders import is_loader, is_shuffled
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
@@ -275,7 +275,7 @@ class CallInput:
 
     def peek(self, dataset: tf.data.Dataset) -> tuple[Any, tf.data.Dataset]:
         """Returns the first batch or `None`, and a dataset that still yields all batches."""
-        return read_first(dataset, self.order)
+        return read_first(dataset, self.order, self.whole_batches)
 
     def complete(self, dataset: tf.data.Dataset, needs_size: bool = False) -> tf.data.Dataset:
         """Returns `dataset` ready to distribute, peeking at a batch if needed to build the model.
@@ -296,11 +296,7 @@ class CallInput:
             lacks_size or (builds and layer_adapter.needs_batch(self.model, dataset.element_spec))
         ):
             return dataset
-        if self.whole_batches and self.order is not None and can_be_restarted(dataset):
-            # The result of `read_first` would hide the source.
-            self.first_batch = first_without_caches(dataset, self.order)
-        else:
-            self.first_batch, dataset = self.peek(dataset)
+        self.first_batch, dataset = self.peek(dataset)
         return dataset
 
 

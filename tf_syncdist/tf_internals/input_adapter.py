@@ -1,10 +1,13 @@
 """The private parts of tf.data and of Keras' data adapters; see `private_names.py`."""
 
+import functools
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from typing import Any
 
 import tensorflow as tf
 
+from tf_syncdist.tf_internals import overriding
 from tf_syncdist.tf_internals.early_adapter import private
 from tf_syncdist.tf_internals.private_names import seam
 
@@ -52,13 +55,24 @@ PY_DATASETS = private(DATA_ADAPTERS, "py_dataset_adapter")
 POOL_CLASS = seam(PY_DATASETS, "get_pool_class")
 
 
+class _WrappedGenerator(functools.partial):
+    """A wrapper whose first argument is the script's generator function."""
+
+
 def generator_in(value: Any) -> Callable | None:
     """Returns the script's function if `value` is the state behind `Dataset.from_generator`.
 
     The operations of such a dataset call TensorFlow's wrappers, which hold only that state.
     """
     is_state = isinstance(value, private(tf.data.Dataset, "_GeneratorState"))
-    return private(value, "_generator") if is_state else None
+    function = private(value, "_generator") if is_state else None
+    return function.args[0] if isinstance(function, _WrappedGenerator) else function
+
+
+def wrapping_generator(state: Any, wrapper: Callable) -> AbstractContextManager:
+    """Returns a context in which such a dataset calls `wrapper(function, *args)` instead."""
+    function = private(state, "_generator")
+    return overriding.changed(state, {"_generator": _WrappedGenerator(wrapper, function)})
 
 
 def static_batch_size(dataset: tf.data.Dataset) -> int | None:

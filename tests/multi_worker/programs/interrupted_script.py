@@ -40,9 +40,15 @@ class Ledger(keras.layers.Layer):
         self.factors = self.add_weight((MAX_STEPS,), "zeros", name="factors")
         self.uses = self.add_weight((MAX_STEPS, EXAMPLES), "zeros", name="uses")
         self.dense, self.gain = keras.layers.Dense(1), 1.0
+        # These make the job look at a batch in advance. They do not affect the loss.
+        self.unused = [keras.layers.Dropout(0.5)] * (DRAW.random_layer == "model")
+        if DRAW.normalization:
+            trains = DRAW.normalization == "trainable"
+            self.unused.append(keras.layers.BatchNormalization(trainable=trains))
 
     def build(self, shape: Any) -> None:
-        self.dense.build(shape)
+        for layer in (self.dense, *self.unused):
+            layer.build(shape)
 
     def call(self, ids: tf.Tensor) -> tf.Tensor:
         step = tf.one_hot(tf.cast(optimizer.iterations, "int32"), MAX_STEPS)
@@ -50,6 +56,8 @@ class Ledger(keras.layers.Layer):
         uses = tf.reduce_sum(step[:, None] * self.uses, 0)
         examples = tf.one_hot(tf.cast(ids[:, 0], "int32"), EXAMPLES)
         own = tf.reduce_sum(examples * uses, 1, keepdims=True)
+        for layer in self.unused:
+            own += 0 * layer(tf.ones_like(ids))
         return self.gain * common + own + self.dense(tf.ones_like(ids))
 
 
@@ -83,7 +91,10 @@ def build_model(ledger: Ledger) -> keras.Model:
         ids = keras.Input((1,))
         return with_annealing(keras.Model)(ids, ledger(ids))
     model = with_annealing(Subclassed)(ledger)
-    model(np.zeros((1, 1), "float32"))
+    if DRAW.model == "unbuilt":
+        ledger.build((None, 1))
+    else:
+        model(np.zeros((1, 1), "float32"))
     return model
 
 
@@ -124,8 +135,25 @@ def generate() -> Iterator[Batch]:
         yield from map(batch_of, np.split(ids, PASS_STEPS))
 
 
+def generated() -> tf.data.Dataset:
+    def elements() -> Iterator[Batch]:
+        ids = np.random.permutation(EXAMPLES) if DRAW.shuffle else np.arange(EXAMPLES)
+        batches = map(batch_of, np.split(ids, PASS_STEPS))
+        yield from batches if is_batched else zip(*batch_of(ids), strict=True)
+
+    is_batched = DRAW.data == "generated_batches"
+    spec = tf.TensorSpec([None, 1] if is_batched else [1])
+    return tf.data.Dataset.from_generator(elements, output_signature=(spec, spec))
+
+
+def in_python(labels: tf.Tensor) -> tf.Tensor:
+    return tf.numpy_function(np.copy, [labels], labels.dtype)
+
+
 def pipeline() -> tf.data.Dataset:
-    if DRAW.data == "records":
+    if DRAW.data.startswith("generated"):
+        data = generated()
+    elif DRAW.data == "records":
         records = tf.data.TFRecordDataset(sorted(tf.io.gfile.glob("records-*")))
         data = records.map(lambda record: (tf.strings.to_number(record)[None], [LABEL]))
     elif DRAW.curriculum:
@@ -136,7 +164,14 @@ def pipeline() -> tf.data.Dataset:
     else:
         data = tf.data.Dataset.from_tensor_slices(batch_of(np.arange(EXAMPLES)))
     data = data.shuffle(EXAMPLES) if DRAW.shuffle else data
-    return (data.repeat() if DRAW.repeat else data).batch(BATCH_SIZE)
+    data = data.repeat() if DRAW.repeat else data
+    data = data if DRAW.data == "generated_batches" else data.batch(BATCH_SIZE)
+    if DRAW.random_layer == "pipeline":
+        noise = keras.layers.GaussianNoise(1.0)
+        data = data.map(lambda ids, labels: (ids, labels + 0 * noise(labels, training=True)))
+    elif DRAW.random_layer == "python":
+        data = data.map(lambda ids, labels: (ids, tf.ensure_shape(in_python(labels), labels.shape)))
+    return data
 
 
 def input_arguments() -> dict[str, Any]:
@@ -183,6 +218,8 @@ with strategy.scope():
         (model if DRAW.outside == "model_attribute" else ledger).factor = factor
     # Keras has drawn the initializers' seeds, but all runs must start from the same weights.
     ledger.dense.set_weights([np.full((1, 1), 0.5), np.zeros(1)])
+    if DRAW.normalization == "unfrozen":
+        optimizer.build([*model.trainable_variables, *ledger.unused[-1].weights[:2]])
     model.compile(optimizer, "mae")
 
 callbacks = {name: getattr(interruption_callbacks, name)() for name in DRAW.observers}
@@ -196,6 +233,9 @@ backup = tf_syncdist.callbacks.BackupAndRestore(
 )
 level, histories = tf.Variable(0, dtype="int64"), []
 for fit in range(DRAW.fits):
+    if fit and DRAW.normalization == "unfrozen":
+        ledger.unused[-1].trainable = True
+        model.compile(optimizer, "mae")
     arguments = input_arguments()
     if DRAW.curriculum:
         pupil = arguments["x"] if DRAW.data == "py_dataset" else level

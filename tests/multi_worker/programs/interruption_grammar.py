@@ -23,6 +23,7 @@ OBSERVERS = (
     *("NumpyAverage", "VariableAverage", "RecentSteps", "RecentEpochs"),
     *("LongHistory", "Stopwatch", "BestEpoch", "EpochLog", "LateSetting"),
 )
+PIPELINES = ("dataset", "records", "generated_examples", "generated_batches")
 ATTRIBUTES = ("model_attribute", "layer_attribute")
 GLOBALS = ("tf_in_scope", "tf_outside_scope", "keras_in_scope", "keras_outside_scope")
 
@@ -41,11 +42,16 @@ class Draw:
         hook: Whether step counters and `Annealer` act at the "begin" or the "end" of a batch.
         observers: Some of `OBSERVERS`.
         outside: The variable that scales a loss term; one of `ATTRIBUTES` or `GLOBALS`, or empty.
-        model: "sequential", "functional" or "subclassed".
+        model: "sequential", "functional", "subclassed", or "unbuilt" for one that `fit` builds.
+        normalization: "frozen" or "trainable" batch normalization, "unfrozen" for the second `fit`
+            only, or empty.
+        random_layer: Whether the "pipeline" or the "model" has one of Keras' random layers;
+            "python" for a sequential `map` with Python code instead.
         momentum: The momentum of SGD.
         seeded: Whether the script sets a seed.
         fits: The number of `fit` calls, 1 or 2.
-        data: "arrays", "dataset", "records", "py_dataset" or "generator".
+        data: "arrays", "dataset", "records", "py_dataset" or "generator"; or a pipeline over a
+            generator of "generated_examples" or "generated_batches".
         curriculum: Whether a callback selects the examples of a `PyDataset` or a `filter`.
         shuffle: Whether the examples are shuffled for each pass.
         repeat: Whether the input is endless.
@@ -65,6 +71,8 @@ class Draw:
     observers: tuple[str, ...] = ()
     outside: str = ""
     model: str = "sequential"
+    normalization: str = ""
+    random_layer: str = ""
     momentum: float = 0.0
     seeded: bool = True
     fits: int = 1
@@ -98,9 +106,9 @@ def draw_from(seed: int) -> Draw:
     choose = random.Random(seed).choice
     interruption = (*RESUMES, *RESTARTS)[seed % 4]
     rate = choose(["", "StepCounter", "StepCounter", "LambdaCallback", *RATE_SETTERS])
-    data = choose(["arrays", "dataset", "records", "py_dataset", "generator"])
+    data = choose(["arrays", "py_dataset", "generator", "dataset", *PIPELINES])
     # A finite generator would be empty after its first pass.
-    repeat = data == "generator" or (data in ("dataset", "records") and choose([False, True]))
+    repeat = data == "generator" or (data in PIPELINES and choose([False, True]))
     lengths = [PASS_STEPS, 5, 8, 16]
     steps_per_epoch = choose(lengths if repeat else [None, None, *lengths])
     option = choose(["", "", "", "", "auto", "whole_batches"])
@@ -118,7 +126,9 @@ def draw_from(seed: int) -> Draw:
         hook=choose(["begin", "end"]),
         observers=tuple(name for name in observers if choose(range(4)) == 0),
         outside=choose(["", "", "", *ATTRIBUTES, *ATTRIBUTES, *GLOBALS]),
-        model=choose(["sequential", "functional", "subclassed"]),
+        model=choose(["sequential", "functional", "subclassed", "unbuilt"]),
+        normalization=choose(["", "frozen", "trainable", "unfrozen"]),
+        random_layer=choose(["", "pipeline", "pipeline", "python", "model"]),
         momentum=choose([0.0, 0.5]),
         seeded=choose([False, True]),
         fits=choose([1, 2]),

@@ -26,6 +26,7 @@ from tf_syncdist.data.order.input_marks import InputParts as InputParts
 from tf_syncdist.data.order.input_marks import InputPosition as InputPosition
 from tf_syncdist.data.order.input_marks import PassEnd as PassEnd
 from tf_syncdist.data.order.input_marks import pinned_indices as pinned_indices
+from tf_syncdist.data.order.lookahead import Lookahead
 from tf_syncdist.data.order.outline import Outline
 from tf_syncdist.data.order.python_code import GlobalGenerators, SkippedBatches, derive_seed
 from tf_syncdist.data.order.randomness import Randomness
@@ -116,6 +117,7 @@ class InputOrder:
         seed: A seed of these inputs that all workers share.
         state: This worker's state. The caller must `adopt` the reference worker's.
         parts: How the workers divide the current pass. The caller must keep it up to date.
+        lookahead: What a look at the first batch has taken from Python generators.
         journal: The states of the seeded random generators between passes.
         open_pass: The number of the pass that is being read, if any.
         opens_passes_early: Whether Keras opens a pass before the previous epoch's `on_epoch_end`
@@ -146,7 +148,7 @@ class InputOrder:
         self._nodes = list(nodes.walk(*inputs.datasets))
         self._shuffles: dict[int, SharedShuffle] = {}
         self._generators: GlobalGenerators | None = None
-        self.journal = StateJournal()
+        self.journal, self.lookahead = StateJournal(), Lookahead()
         self.open_pass: int | None = None
         self.is_finished = self.opens_passes_early = False
         self._own_nodes = self._find_own_nodes()
@@ -358,6 +360,8 @@ class InputOrder:
             creates_own: Whether the Python code runs only on this worker's part.
         """
         self.open_pass = number
+        if number:
+            self.lookahead.discard()
         if creates_own:
             self._separate_python("pass", number)
         elif self._generators is not None:
@@ -440,6 +444,7 @@ class InputOrder:
     def finish(self) -> None:
         """Advances the user's random generators to their single-process state after `fit`."""
         self.open_pass, self.is_finished = None, True
+        self.lookahead.discard()
         self.reseed_python(0)
         self.share_python_state("finished")
         for shuffle in self._shuffles.values():
