@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
+from tf_syncdist.aggregation.data_checks.differences import proven_error
 from tf_syncdist.data.batches.fingerprints import InputCheck, describe
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
@@ -112,3 +113,45 @@ def test_every_epoch_of_an_endless_input_has_a_compared_batch():
 def test_the_positions_of_rows_do_not_identify_examples() -> None:
     assert describe(np.arange(16)[::-1]).is_telling
     assert not any(describe(labels).is_telling for labels in (np.arange(16.0), np.eye(16)))
+
+
+RANDOM = np.random.default_rng(0)
+IMAGES, LABELS = RANDOM.normal(size=(32, 5)), RANDOM.integers(0, 4, 32)
+TOKENS = RANDOM.integers(1, 500, (32, 20)) * (np.arange(20) < 15)
+PIXELS = RANDOM.integers(0, 256, (32, 16), np.uint8)
+RARE = np.array([0, 0, *range(2, 32)])
+
+
+def error_for(one, other, **summary):
+    batches = (pb.FirstBatch(tensors=map(describe, b), summary=summary) for b in (one, other))
+    return proven_error((1, 0), *batches)
+
+
+@pytest.mark.parametrize("calls_python", [False, True])
+@pytest.mark.parametrize(
+    ("one", "other"),
+    [
+        ((IMAGES, LABELS), (IMAGES, 3 - LABELS)),
+        ((IMAGES, LABELS[:, None] / 1), (IMAGES, 3.0 - LABELS[:, None])),
+        ((IMAGES, np.eye(4)[LABELS]), (IMAGES, np.eye(4)[3 - LABELS])),
+        ((TOKENS, LABELS), (np.where(TOKENS, 500 - TOKENS, 0), LABELS)),
+    ],
+)
+def test_another_numbering_is_an_error(one, other, calls_python):
+    error = error_for(one, other, calls_python=calls_python)
+    assert error.startswith("Workers 0 and 1 have different class or token ids")
+
+
+@pytest.mark.parametrize(
+    ("one", "other"),
+    [
+        pytest.param((IMAGES, LABELS), (IMAGES, LABELS), id="equal"),
+        pytest.param((IMAGES, LABELS), (-IMAGES, 3 - LABELS), id="other_examples"),
+        pytest.param((IMAGES, RARE), (IMAGES, np.where(RARE == 9, 99, RARE)), id="label_noise"),
+        pytest.param((TOKENS, LABELS), (TOKENS * (np.arange(20) != 3), LABELS), id="masking"),
+        pytest.param((PIXELS, LABELS), (255 - PIXELS, LABELS), id="inverted_pixels"),
+        pytest.param((IMAGES, np.full(32, 7)), (IMAGES, np.full(32, 9)), id="noise_level"),
+    ],
+)
+def test_augmentation_is_no_error(one, other):
+    assert error_for(one, other, calls_python=True) is None

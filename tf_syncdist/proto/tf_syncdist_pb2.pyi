@@ -886,18 +886,22 @@ class InputSummary(_message.Message):
     def __init__(self, seeds: _Optional[int] = ..., sources: _Optional[int] = ..., arguments: _Optional[int] = ..., has_cache: bool = ..., calls_python: bool = ..., is_per_worker: bool = ..., owners: _Optional[int] = ..., has_turns: bool = ..., has_threads: bool = ..., is_endless: bool = ..., file_bytes: _Optional[int] = ...) -> None: ...
 
 class BatchTensor(_message.Message):
-    __slots__ = ("hash", "is_float", "is_telling", "varies", "checksum")
+    __slots__ = ("hash", "is_float", "is_telling", "varies", "checksum", "id_pattern", "repeated_ids")
     HASH_FIELD_NUMBER: _ClassVar[int]
     IS_FLOAT_FIELD_NUMBER: _ClassVar[int]
     IS_TELLING_FIELD_NUMBER: _ClassVar[int]
     VARIES_FIELD_NUMBER: _ClassVar[int]
     CHECKSUM_FIELD_NUMBER: _ClassVar[int]
+    ID_PATTERN_FIELD_NUMBER: _ClassVar[int]
+    REPEATED_IDS_FIELD_NUMBER: _ClassVar[int]
     hash: int
     is_float: bool
     is_telling: bool
     varies: bool
     checksum: float
-    def __init__(self, hash: _Optional[int] = ..., is_float: bool = ..., is_telling: bool = ..., varies: bool = ..., checksum: _Optional[float] = ...) -> None: ...
+    id_pattern: int
+    repeated_ids: int
+    def __init__(self, hash: _Optional[int] = ..., is_float: bool = ..., is_telling: bool = ..., varies: bool = ..., checksum: _Optional[float] = ..., id_pattern: _Optional[int] = ..., repeated_ids: _Optional[int] = ...) -> None: ...
 
 class EpochBegun(_message.Message):
     __slots__ = ("fit", "epoch", "step", "latest_fit", "enclosing")

@@ -62,6 +62,8 @@ permuted = np.roll(common, strategy.worker_index, axis=1)
 for data in ((permuted, y), (tf.data.Dataset.from_tensor_slices((common, permuted)).batch(16),)):
     with pytest.raises(tf_syncdist.errors.ModelMismatchError, match="columns .* another order"):
         train(*data)
+with pytest.raises(ValueError, match="different class or token ids"):
+    train(common, (np.arange(32) + strategy.worker_index) % 4, batch_size=16, epochs=20)
 task.write(strategy.worker_index, {"normalized": normalized.tolist()})
 
 lookup = keras.layers.StringLookup(name="learned", output_mode="multi_hot")

@@ -48,6 +48,11 @@ _DIFFERENT_PREPARATION = (
     "ids were taken from an unsorted `set`, so the same number means different things. Give all "
     f"workers the same vocabulary. {_SAME_PREPARATION}"
 )
+_OTHER_IDS = (
+    "Workers {} and {} have different class or token ids for the same examples, so the model would "
+    "learn contradictory meanings. Likely cause: the ids follow the order of a `set` or a "
+    f"directory listing, or a vocabulary was built from different data. {_SAME_PREPARATION}"
+)
 _DIFFERENT_VALUES = (
     "prepare the same examples differently: floating-point values differ, and the input pipeline "
     "does not augment them. The model is wrong if columns or classes have another order on each "
@@ -85,7 +90,9 @@ def problem_of(one: pb.FirstBatch, other: pb.FirstBatch, is_later: bool) -> str:
 
 
 def proven_error(workers: tuple[int, int], one: pb.FirstBatch, other: pb.FirstBatch) -> str | None:
-    """Returns an error message if the files or the pipelines explain why two batches differ."""
+    """Returns an error message if a difference between two batches cannot be harmless."""
+    if _is_renumbered(one, other):
+        return _OTHER_IDS.format(*sorted(workers))
     own, others = one.summary, other.summary
     cause = _cause(own, others)
     has_other_examples = problem_of(one, other, True) == _DIFFERENT_DATA.format(cause=cause)
@@ -98,6 +105,21 @@ def proven_error(workers: tuple[int, int], one: pb.FirstBatch, other: pb.FirstBa
     if own.is_endless or own.sources != others.sources or cause not in (_SEEDS, _ARGUMENTS):
         return None
     return example_sets.other_order(workers, f"The cause: {cause} {example_sets.OWN_DATA_ADVICE}")
+
+
+def _is_renumbered(one: pb.FirstBatch, other: pb.FirstBatch) -> bool:
+    """Returns whether two batches have the same examples, with consistently different ids."""
+    if one.summary.is_per_worker or len(one.tensors) != len(other.tensors):
+        return False
+    pairs = list(zip(one.tensors, other.tensors, strict=True))
+    has_same_examples = any(a.hash == b.hash and a.is_telling for a, b in pairs)
+    return has_same_examples and any(
+        a.id_pattern == b.id_pattern
+        and a.repeated_ids != b.repeated_ids
+        # Python code may draw one number for the whole batch, such as a noise level.
+        and (a.varies or not one.summary.calls_python)
+        for a, b in pairs
+    )
 
 
 def _cause(one: pb.InputSummary, other: pb.InputSummary) -> str:

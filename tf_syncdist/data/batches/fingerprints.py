@@ -15,6 +15,7 @@ from typing import Any, Protocol
 import numpy as np
 import tensorflow as tf
 
+from tf_syncdist.data.batches import id_patterns
 from tf_syncdist.data.batches.elements import Either, after, map_elements, python_int, tensors_of
 from tf_syncdist.data.batches.tally import ExampleTally, Hasher, hashes_of_batch
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
@@ -111,10 +112,13 @@ def describe(value: np.ndarray) -> pb.BatchTensor:
     counts = collections.Counter(row.tobytes() for row in rows[:_SAMPLED_VALUES]).values()
     bits = sum(count * math.log2(sum(counts) / count) for count in counts)
     is_float = value.dtype.kind not in "OSUbiu"
+    id_pattern, repeated_ids = id_patterns.hashes(value)
     return pb.BatchTensor(
         hash=int.from_bytes(
             _hash(f"{value.dtype} {value.shape} ".encode() + rows.tobytes()), "big"
         ),
+        id_pattern=id_pattern,
+        repeated_ids=repeated_ids,
         is_float=is_float,
         is_telling=bits >= _IDENTIFYING_BITS and not _holds_positions(value),
         varies=len(counts) > 1,
