@@ -79,7 +79,7 @@ class EagerSteps:
                 traced_step.eager_outputs = on_replicas(model.get_metrics_result)
 
     def _find_variables(self, traced_step: TracedStep, roots: tuple) -> None:
-        found, traced_step.optimizers = references_of(*roots)
+        found, traced_step.optimizers, _ = references_of(*roots)
         copies = (c for v in (*found, *traced_step.hidden) for c in variable_adapter.components(v))
         variables = self._tracer.registry.containers(copies)
         traced_step.variables = [c for v in variables for c in variable_adapter.components(v)]

@@ -14,6 +14,7 @@ import numpy as np
 import tensorflow as tf
 
 from tf_syncdist.checkpoints.state import encoding
+from tf_syncdist.checkpoints.state.lookup_tables import LookupTables
 from tf_syncdist.propagation.variable_names import unnumbered
 from tf_syncdist.tf_internals import variables
 from tf_syncdist.tf_internals.known_code.references import references_of
@@ -27,7 +28,7 @@ ByName = Sequence[tuple[str, np.ndarray | tuple[int, ...]]]
 
 
 class ReferencedVariables:
-    """The variables that the model's code refers to. Create it before training changes them.
+    """The variables and mutable tables that the model's code refers to. Create it before training.
 
     Args:
         roots: The model and its step.
@@ -39,7 +40,9 @@ class ReferencedVariables:
 
     def __init__(self, roots: Sequence[Any] = (), known: Collection[int] = ()) -> None:
         namesakes = collections.defaultdict(list)
-        for variable in references_of(*roots).variables:
+        references = references_of(*roots)
+        self._tables = LookupTables(references.tables)
+        for variable in references.variables:
             if id(variable) not in known and _is_of_script(variable):
                 namesakes[f"{unnumbered(_name_of(variable))} {_type_of(variable)}"].append(variable)
         # With the count in the key, an edit that adds a variable cannot mix up their values.
@@ -55,8 +58,8 @@ class ReferencedVariables:
         self._scalars = {k: _read(v) for k, v in self._common.items() if not v.shape.rank}
 
     def read(self) -> dict[str, np.ndarray]:
-        """Returns the values of the variables that training has changed."""
-        return {
+        """Returns the values of the variables that training has changed, and the tables."""
+        return self._tables.read() | {
             key: _read(variable)
             for key, variable in self._common.items()
             if variables.fingerprint(variable) != self._hashes.get(key)
@@ -69,6 +72,7 @@ class ReferencedVariables:
             values: That result. Any other scalar returns to its value at the start of training.
             own: The IDs of the model's own variables, which an optimizer joins when it is built.
         """
+        values = self._tables.restore(values)
         for key, variable in self._common.items():
             if id(variable) in own:
                 continue

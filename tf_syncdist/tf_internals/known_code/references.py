@@ -31,6 +31,7 @@ _MAX_ITEMS = 1000
 _PLAIN = frozenset({bool, bytes, float, int, str, types.NoneType})
 _LEAVES = (numbers.Number, np.ndarray, tf.Tensor, keras.KerasTensor, tf.distribute.Strategy)
 _CONTAINERS = (dict, list, tuple, set, frozenset, collections.deque)
+_MUTABLE_TABLES = (tf.lookup.experimental.MutableHashTable, tf.lookup.experimental.DenseHashTable)
 _NOT_FOLLOWED = OUTSIDE_OF_STEPS | layer_adapter.LINKS_TO_OTHER_MODELS
 # They mention all attributes of an object, but a step does not call them.
 _CONSTRUCTORS_AND_HELPERS = {"__init__", "__post_init__", "__repr__", "__eq__", "__getstate__"}
@@ -39,6 +40,7 @@ _CONSTRUCTORS_AND_HELPERS = {"__init__", "__post_init__", "__repr__", "__eq__", 
 class References(NamedTuple):
     variables: list[tf.Variable]
     optimizers: list[keras.optimizers.Optimizer]
+    tables: list[tf.lookup.experimental.MutableHashTable]
 
 
 def references_of(*roots: Any) -> References:
@@ -50,7 +52,7 @@ def references_of(*roots: Any) -> References:
 
 class _ReferenceWalk:
     def __init__(self) -> None:
-        self.found = References([], [])
+        self.found = References([], [], [])
         self._pending: list[Any] = []
         # Holds the objects, so that their IDs stay unique.
         self._seen: dict[int, Any] = {}
@@ -73,6 +75,8 @@ class _ReferenceWalk:
             self._visit_container(value.values() if isinstance(value, dict) else value)
         elif isinstance(value, tf.Variable):
             self.found.variables.append(value)
+        elif isinstance(value, _MUTABLE_TABLES):
+            self.found.tables.append(value)
         elif isinstance(value, types.FunctionType):
             self._visit_function(value)
         elif isinstance(value, types.MethodType):
