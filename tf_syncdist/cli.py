@@ -4,6 +4,7 @@
   status        show what a launched job is doing, or how it has ended
   logs          print or follow its log
   stop          let it save a checkpoint, and end it
+  backups       list the backups in a directory, or choose the one to resume from
   verify        check that a script trains the same on workers as in plain Keras
   simulate      predict the speed of a job with slow workers or slow links
   aggregator    run the aggregator as a process of its own
@@ -23,6 +24,7 @@ from tf_syncdist.cluster.operating_system import exit_unless_linux
 
 _MODULES = {
     "launch": "tf_syncdist.launch",
+    "backups": "tf_syncdist.checkpoints.backups_command",
     "verify": "tf_syncdist.verify",
     "simulate": "tf_syncdist.simulate",
     "aggregator": "tf_syncdist.aggregator",

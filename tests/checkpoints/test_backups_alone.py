@@ -3,6 +3,8 @@
 import json
 import pickle
 import shutil
+import subprocess
+import sys
 import uuid
 import zipfile
 from pathlib import Path
@@ -14,6 +16,7 @@ import pytest
 import tensorflow as tf
 
 from tf_syncdist.callbacks import BackupAndRestore
+from tf_syncdist.checkpoints import backups_command
 from tf_syncdist.checkpoints.storage.gfile import GfileStorage
 from tf_syncdist.errors import BackupError
 
@@ -285,3 +288,78 @@ def test_python_holds_no_remote_file_open_during_an_upload(tmp_path: Path) -> No
 
     GfileStorage(f"file://{tmp_path}").write("backup", contents)
     assert (tmp_path / "backup").read_bytes() == b"data"
+
+
+TABLES = {
+    "mutable": lambda: tf.lookup.experimental.MutableHashTable(tf.string, tf.float32, 0.0),
+    "dense": lambda: tf.lookup.experimental.DenseHashTable(
+        tf.string, tf.float32, 0.0, "empty", "deleted", initial_num_buckets=8
+    ),
+}
+
+
+class CountsUses(keras.layers.Layer):
+    def __init__(self, table):
+        super().__init__()
+        self.table = table
+
+    def call(self, x):
+        keys = tf.as_string(x[:, 0])
+        uses = tf.reshape(self.table.lookup(keys), [-1])
+        self.table.insert(keys, uses + 1)
+        return x + uses[:, None]
+
+    def compute_output_shape(self, shape):
+        return shape
+
+
+@pytest.mark.parametrize("kind", TABLES)
+def test_a_lookup_table_that_the_step_writes_is_restored(kind, tmp_path):
+    def counting():
+        keras.utils.set_random_seed(7)
+        layers = [keras.Input((3,)), CountsUses(TABLES[kind]()), keras.layers.Dense(1)]
+        model = keras.Sequential(layers)
+        model.compile("sgd", "mse", jit_compile=False)
+        return model
+
+    expected = fit(counting())["loss"]
+    with pytest.raises(InterruptedError):
+        fit(counting(), BackupAndRestore(tmp_path), Stops(2))
+    resumed = counting()
+    assert fit(resumed, BackupAndRestore(tmp_path))["loss"] == pytest.approx(expected[2:])
+    assert set(resumed.layers[0].table.lookup(tf.as_string(X[:, 0])).numpy()) == {EPOCHS}
+
+
+def test_the_listing_does_not_import_tensorflow(first_epoch):
+    code = (
+        "import sys; from tf_syncdist.checkpoints import backups_command as command; "
+        "sys.exit(command.main(sys.argv[1:]) or 'tensorflow' in sys.modules)"
+    )
+    command = [sys.executable, "-c", code, first_epoch.parent]
+    listing = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60)
+    _, row = listing.stdout.splitlines()
+    assert row.split()[:4] == [first_epoch.name, "1", "2", "0"]
+    assert row.endswith("next to resume")
+
+
+def test_training_resumes_from_the_chosen_backup(tmp_path, capsys):
+    expected = fit(build())["loss"]
+    interrupted(tmp_path, 3, keep=3)
+    oldest, damaged, _ = before = sorted(tmp_path.glob("*.npz"))
+    damaged.write_bytes(damaged.read_bytes()[:-100])
+    assert backups_command.main([str(tmp_path), "--use", damaged.name]) == 2
+    assert "which is damaged" in capsys.readouterr().err
+
+    assert backups_command.main([str(tmp_path), "--use", str(oldest)]) == 0
+    assert all(file.exists() for file in before)
+    capsys.readouterr()
+    assert backups_command.main([str(tmp_path)]) == 0
+    rows = [row.split(maxsplit=5) for row in capsys.readouterr().out.splitlines()[1:]]
+    assert [(row[2], row[5]) for row in rows] == [
+        ("2", "older"),
+        ("?", "damaged"),
+        ("4", "older"),
+        ("2", "next to resume"),
+    ]
+    resumed = fit(build(), BackupAndRestore(tmp_path, keep=3))["loss"]
+    assert resumed == pytest.approx(expected[1:], rel=1e-5)

@@ -25,6 +25,7 @@ from tf_syncdist.checkpoints.backup_names import (
 )
 from tf_syncdist.checkpoints.checkpoint import Checkpoint
 from tf_syncdist.checkpoints.storage import locations
+from tf_syncdist.checkpoints.storage.interface import Contents
 from tf_syncdist.checkpoints.storage.patience import Patience, StorageLimits
 from tf_syncdist.checkpoints.storage.redaction import without_password
 
@@ -88,6 +89,9 @@ class BackupDirectory:
     def size(self, name: BackupName | str) -> int:
         return self._call(lambda: self._storage.size(str(name)))
 
+    def modified(self, name: BackupName) -> float:
+        return self._call(lambda: self._storage.modified(str(name)))
+
     def free_bytes(self) -> float:
         """Returns the free space; infinity if it is unknown, as for a bucket."""
         with contextlib.suppress(OSError):
@@ -147,11 +151,16 @@ class BackupDirectory:
             # A worker that shares the directory was faster.
             return self.place(name)
         self.discard_partials(files, lambda other, _: other != name and name.supersedes(other))
-        written = self._write(str(name), checkpoint)
+        written = self._write(str(name), checkpoint.write, checkpoint.nbytes)
         if self._delete(written):
             files = [*(file for file in files if file not in (*written, str(name))), str(name)]
             self._delete(backup_names.surplus(files + self._damage_markers, name, self._keep))
         return self.place(name)
+
+    def copy(self, name: BackupName, new_name: BackupName) -> None:
+        """Writes a checkpoint again under another name, and deletes none."""
+        data = self.read(name)
+        self._delete(self._write(str(new_name), lambda file: file.write(data), len(data)))
 
     def spare(self, name: BackupName) -> None:
         """Exempts a checkpoint from deletion by this worker."""
@@ -188,20 +197,20 @@ class BackupDirectory:
         self.latest = BackupName(1 + max([latest.number, *numbers]), latest.training)
         return self.latest
 
-    def _write(self, name: str, checkpoint: Checkpoint) -> list[str]:
+    def _write(self, name: str, contents: Contents, nbytes: int) -> list[str]:
         """Writes a checkpoint; returns the marker that the caller must delete, if there is one."""
         if self._can_rename:
-            self._call(lambda: self._write_and_rename(name, checkpoint), checkpoint.nbytes)
+            self._call(lambda: self._write_and_rename(name, contents), nbytes)
         if self._can_rename:
             return []
         self._put(name + INCOMPLETE, b"")
-        self._call(lambda: self._storage.write(name, checkpoint.write), checkpoint.nbytes)
+        self._call(lambda: self._storage.write(name, contents), nbytes)
         return [name + INCOMPLETE]
 
-    def _write_and_rename(self, name: str, checkpoint: Checkpoint) -> None:
+    def _write_and_rename(self, name: str, contents: Contents) -> None:
         """Writes a checkpoint, or clears `_can_rename` if the mount refuses to rename."""
         unfinished = f"{name}.{self._worker}-{uuid.uuid4().hex}{UNFINISHED}"
-        self._storage.write(unfinished, checkpoint.write)
+        self._storage.write(unfinished, contents)
         try:
             self._storage.rename(unfinished, name)
         except OSError as error:

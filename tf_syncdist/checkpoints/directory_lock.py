@@ -66,7 +66,7 @@ class DirectoryLock:
         A job that was requeued may start while its predecessor is saving after SIGTERM.
         """
         deadline = time.monotonic() + seconds
-        if pid := self._try_to_acquire():
+        if pid := self.try_to_acquire():
             warn(
                 f"another job (process {pid}) is using the backup directory {self._path}; waiting "
                 f"up to {seconds:g} s for it to end"
@@ -74,7 +74,7 @@ class DirectoryLock:
         while pid and time.monotonic() < deadline:
             # Two jobs that start together must not keep yielding to each other.
             time.sleep(secrets.SystemRandom().uniform(0.1, 0.5))
-            pid = self._try_to_acquire()
+            pid = self.try_to_acquire()
         if not pid:
             return ""
         return (
@@ -93,7 +93,7 @@ class DirectoryLock:
     def release(self) -> None:
         self._replace_descriptor(None)
 
-    def _try_to_acquire(self) -> int:
+    def try_to_acquire(self) -> int:
         """Returns the process ID of a worker of another job; 0 if there is none."""
         if self._is_supported:
             with contextlib.suppress(OSError):

@@ -33,7 +33,21 @@ def read_fields(archive: Mapping[str, np.ndarray]) -> dict[str, Any]:
             for index, (path, dtype, shape) in enumerate(document["variables"])
         ]
         return {"epoch": int(document["epoch"]), "variables": variables}
-    fields: dict[str, Any] = state_tree.read(archive) if "dict" in document else {}
+    fields = _converted(state_tree.read(archive) if "dict" in document else {})
+    if (result := fields.get("result")) and "script" not in result["callbacks"]:
+        _convert_result(result)
+    return fields
+
+
+def read_fields_without_arrays(archive: Mapping[str, np.ndarray]) -> dict[str, Any]:
+    """Like `read_fields`, for the position and the owner. It does not import TensorFlow."""
+    document = state_tree.document_of(archive)
+    if document.get("format") == _FORMATS[0]:
+        return {"epoch": int(document["epoch"])}
+    return _converted(state_tree.read_without_arrays(archive) if "dict" in document else {})
+
+
+def _converted(fields: dict[str, Any]) -> dict[str, Any]:
     if fields.pop("format", None) not in _FORMATS:
         raise ValueError("it has an unknown format")
     # These checksums served only for a warning, which the owner's fingerprint has replaced.
@@ -42,8 +56,6 @@ def read_fields(archive: Mapping[str, np.ndarray]) -> dict[str, Any]:
         fields["script"] = {"callbacks": fields.pop("callbacks")}
     if (owner := fields.get("owner")) and len(owner) > 3:
         fields["owner"] = (*owner[:3], _converted_fingerprint(owner[3]), *owner[4:])
-    if (result := fields.get("result")) and "script" not in result["callbacks"]:
-        _convert_result(result)
     return fields
 
 

@@ -75,6 +75,11 @@ def read(archive: Mapping[str, np.ndarray]) -> Any:
     return value_trees.from_document(document_of(archive), load)
 
 
+def read_without_arrays(archive: Mapping[str, np.ndarray]) -> Any:
+    """Like `read`, with an empty array in place of each. It needs no library for their dtypes."""
+    return value_trees.from_document(document_of(archive), lambda reference: np.empty(0))
+
+
 def to_bytes(tree: Any) -> bytes:
     buffer = io.BytesIO()
     write(buffer, tree)

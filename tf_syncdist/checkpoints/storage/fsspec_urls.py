@@ -70,6 +70,10 @@ class FsspecStorage:
         with self._connected() as (system, path):
             return int(system.size(f"{path}/{name}"))
 
+    def modified(self, name: str) -> float:
+        with self._connected() as (system, path):
+            return float(system.modified(f"{path}/{name}").timestamp())
+
     def read(self, name: str) -> bytes:
         with self._connected() as (system, path):
             return bytes(system.cat_file(f"{path}/{name}"))

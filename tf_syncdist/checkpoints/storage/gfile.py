@@ -71,6 +71,10 @@ class GfileStorage:
         with _as_os_error():
             return int(tf.io.gfile.stat(f"{self._url}/{name}").length)
 
+    def modified(self, name: str) -> float:
+        with _as_os_error():
+            return float(tf.io.gfile.stat(f"{self._url}/{name}").mtime_nsec / 1e9)
+
     def read(self, name: str) -> bytes:
         with _as_os_error(), tf.io.gfile.GFile(f"{self._url}/{name}", "rb") as file:
             return bytes(file.read())

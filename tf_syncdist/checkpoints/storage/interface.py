@@ -21,6 +21,9 @@ class Storage(Protocol):
 
     def size(self, name: str) -> int: ...
 
+    def modified(self, name: str) -> float:
+        """Returns the Unix time at which a file was written."""
+
     def read(self, name: str) -> bytes: ...
 
     def write(self, name: str, contents: Contents) -> None:

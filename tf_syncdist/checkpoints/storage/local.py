@@ -33,6 +33,9 @@ class LocalStorage:
     def size(self, name: str) -> int:
         return os.stat(self._place(name)).st_size
 
+    def modified(self, name: str) -> float:
+        return os.stat(self._place(name)).st_mtime
+
     def read(self, name: str) -> bytes:
         with open(self._place(name), "rb") as file:
             return file.read()
