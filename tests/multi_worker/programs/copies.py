@@ -56,9 +56,15 @@ for function in functions:
     if not kinds["PyFunc"] or not any("MatMul" in kind for kind in kinds):
         continue
     copies["all-reduces"] += kinds["CollectiveReduceV2"]
+    # TensorFlow sends an empty constant for a control dependency between two devices.
+    signals = {
+        node.attr["tensor_name"].s.decode()
+        for node in nodes
+        if node.op == "_Send" and "/ctrl/" in node.input[0]
+    }
     for node in nodes:
         name = node.attr["tensor_name"].s.decode()
-        if node.op != "_Recv" or "control" in name.lower():
+        if node.op != "_Recv" or "control" in name.lower() or name in signals:
             continue
         sender, receiver = (
             node.attr[end].s.decode().split(":")[-1] for end in ("send_device", "recv_device")
