@@ -331,3 +331,9 @@ def serve(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Service]]:
     yield start
     for service in started:
         service.close()
+
+
+@pytest.fixture
+def one_connection(monkeypatch: pytest.MonkeyPatch) -> None:
+    """For faults in a plain `MessageSocket`, which a host with spare cores would not use."""
+    monkeypatch.setenv("TF_SYNCDIST_CONNECTIONS", "1")

@@ -173,6 +173,7 @@ def fail(*args, method={place}, **kwargs):
 
 @pytest.mark.parametrize("once", [True, False])
 @pytest.mark.parametrize("place", ["Job._after", "MessageSocket.receive"])
+@pytest.mark.usefixtures("one_connection")
 def test_errors_of_a_service_that_is_a_process(place: str, once: bool, tmp_path: Path) -> None:
     flag = tmp_path / "flag"
     failing = _FAILING.format(place=place, flag=str(flag), once=once)
@@ -215,6 +216,7 @@ def test_an_error_in_a_thread_of_a_worker_reaches_its_program(
         worker.do_run(worker.site())
 
 
+@pytest.mark.usefixtures("one_connection")
 def test_a_stream_is_opened_anew_where_a_message_stands_still(
     serve: Serve, monkeypatch: pytest.MonkeyPatch
 ) -> None:

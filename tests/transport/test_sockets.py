@@ -114,6 +114,7 @@ def test_a_stranger_is_counted_and_the_job_goes_on(serve: Serve, first: bytes) -
     ],
     ids=["payload", "header", "no message"],
 )
+@pytest.mark.usefixtures("one_connection")
 def test_who_lies_about_sizes_is_refused_and_others_go_on(serve: Serve, lie: bytes) -> None:
     service = serve(2, b=1, transport="tcp")
     honest, liar = service.sessions()
