@@ -25,8 +25,8 @@ def read_first(
     """Peeks at the first batch; returns it and a dataset that still yields all batches.
 
     Where the effects of reading can be undone, the result is the same dataset, which can be divided
-    and resumed as usual. Other code may have consumed an element for good, so there the first pass
-    continues with the iterator that has read the batch.
+    and resumed as usual. If the pipeline has other Python code or state, reading may permanently
+    consume an element, so the first pass continues with the iterator that has read the batch.
 
     Args:
         dataset: The batches.
