@@ -122,9 +122,18 @@ PIXELS = RANDOM.integers(0, 256, (32, 16), np.uint8)
 RARE = np.array([0, 0, *range(2, 32)])
 
 
-def error_for(one, other, **summary):
-    batches = (pb.FirstBatch(tensors=map(describe, b), summary=summary) for b in (one, other))
+def error_for(one, other, sources=(1, 2), **summary):
+    batches = (
+        pb.FirstBatch(tensors=map(describe, tensors), summary=summary | {"sources": source})
+        for tensors, source in zip((one, other), sources, strict=True)
+    )
     return proven_error((1, 0), *batches)
+
+
+def test_python_code_may_renumber_a_batch_of_equal_sources():
+    one, transposed = (TOKENS, LABELS), (TOKENS + 3, LABELS)
+    assert error_for(one, transposed, sources=(1, 1), calls_python=True) is None
+    assert error_for(one, transposed, sources=(1, 1), calls_python=False)
 
 
 @pytest.mark.parametrize("calls_python", [False, True])

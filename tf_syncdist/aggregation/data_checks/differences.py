@@ -111,6 +111,9 @@ def _is_renumbered(one: pb.FirstBatch, other: pb.FirstBatch) -> bool:
     """Returns whether two batches have the same examples, with consistently different ids."""
     if one.summary.is_per_worker or len(one.tensors) != len(other.tensors):
         return False
+    # Python code may renumber a whole batch at random, as when it transposes a piece of music.
+    if one.summary.calls_python and one.summary.sources == other.summary.sources:
+        return False
     pairs = list(zip(one.tensors, other.tensors, strict=True))
     has_same_examples = any(a.hash == b.hash and a.is_telling for a, b in pairs)
     return has_same_examples and any(
