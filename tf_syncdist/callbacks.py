@@ -31,8 +31,9 @@ class BackupAndRestore(BackupCallback):
     a callback's state yourself, give it the methods `get_backup_state()` and
     `set_backup_state(state)`. Nothing in a backup is pickled.
 
-    A `fit` that an earlier run has completed restores its result, unless its settings have changed.
-    An unfinished training resumes unless it has another model, loss, optimizer, data or seed.
+    A `fit` that an earlier run has completed restores its result, and an unfinished one resumes.
+    Both raise if they have another model, loss, optimizer or data. A backup stores the job's seed,
+    with which the launcher starts the script again, so that random splits repeat.
 
     With `SyncReplicasStrategy`, the resumed job ends with the same result as an uninterrupted one.
     Another number of workers can resume it too, which changes rounding and random draws, for
@@ -56,8 +57,8 @@ class BackupAndRestore(BackupCallback):
     Raises:
         ValueError: If an argument is invalid.
         BackupError: At the beginning of `fit`, on all workers, if the directory cannot be listed
-            or written, if all backups are damaged, or if the directory holds an unfinished training
-            of another experiment.
+            or written, if all backups are damaged, or if the directory holds a training of another
+            experiment.
 
     Examples:
         >>> import keras, numpy, tempfile

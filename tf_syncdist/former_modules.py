@@ -1,7 +1,7 @@
 """Keeps the module names of earlier versions valid, because users' files contain them.
 
 A pickle names the module of each class and function, and so does the configuration of a Keras
-layer such as `Lambda(gather_batch)`, which the fingerprints of backups hash.
+layer such as `Lambda(gather_batch)`.
 """
 
 import importlib
@@ -26,7 +26,6 @@ _MOVED = {
         "tf_syncdist.tf_internals.variables"
     ),
 }
-_FORMER_NAMES = {current: former.rpartition(".")[0] for former, current in _MOVED.items()}
 
 
 class _Alias(types.ModuleType):
@@ -41,12 +40,8 @@ class _Alias(types.ModuleType):
 
 def register_aliases() -> None:
     """Makes the former modules, and the packages that contained them, importable."""
-    for name in _FORMER_NAMES.values():
+    for former in _MOVED:
+        name = former.rpartition(".")[0]
         while name not in sys.modules:
             sys.modules[name] = _Alias(name)
             name = name.rpartition(".")[0]
-
-
-def former_name(module: str) -> str:
-    """Returns the name under which stored hashes know a module."""
-    return _FORMER_NAMES.get(module, module)

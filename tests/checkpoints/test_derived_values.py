@@ -14,7 +14,7 @@ import keras, numpy as np, tf_syncdist
 
 strategy = tf_syncdist.SyncReplicasStrategy(connect_timeout_seconds=100, print_report=False)
 is_first_start = not os.path.exists("backups")
-x = np.random.default_rng().normal(size=(16, 2))
+x = np.random.default_rng(0).normal(size=(16, 2))
 
 
 class Harder(keras.utils.PyDataset):
@@ -39,7 +39,7 @@ def interrupt(epoch, logs):
 
 def build():
     normalization = keras.layers.Normalization()
-    normalization.adapt(x)
+    normalization.adapt(x + is_first_start)
     last = keras.layers.Dense(1, name="first" if is_first_start else "second")
     model = keras.Sequential([keras.Input((2,)), normalization, last])
     model.compile("adam", "mse")

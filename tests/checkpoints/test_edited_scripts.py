@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from .scripts import ACCEPT, RESTORED, backups_in, run
+from .scripts import ACCEPT, RESTORED, run
 
 pytestmark = pytest.mark.timeout(900)
 
@@ -22,10 +22,8 @@ CONFIG = {
 }
 # The new value of an entry in the configuration file, and what the message must name.
 IN_FIRST_STAGE = {
-    "seed": (1, "the random seed"),
     "corrected_labels": ([1, 2, 3], "the training data"),
     "scale": (-1.0, "the training data"),
-    "shuffle_seed": (2, "the training data"),
     "batch_size": (32, "the training data"),
     "rate": (0.2, "`config` in `schedule`"),
     "decay": (0.5, "`config` in `schedule`"),
@@ -34,11 +32,16 @@ IN_FIRST_STAGE = {
     "activation": ("relu", "the layers"),
     "dropout": (0.5, "the layers"),
     "momentum": (0.9, "the optimizer"),
+    "epochs": (3, "`epochs` of a completed call"),
 }
-IN_SECOND_STAGE = {"second_loss": ("mae", "the loss"), "class_weight": (3.0, "`class_weight`")}
-# These change the result of the completed first stage, but are no other experiment.
-OUTDATING = {"pretrained_offset": (0.1, "the initial weights"), "epochs": (3, "`epochs`")}
+IN_SECOND_STAGE = {
+    "second_loss": ("mae", "the loss"),
+    "class_weight": (3.0, "`class_weight`"),
+    "validation_rows": (32, "the validation data"),
+}
 IN_CODE = {
+    "seed": ("train.py", 'config["seed"]', "1", "the random seed"),
+    "pretrained": ("train.py", 'config["pretrained_offset"]', "0.1", "the initial weights"),
     "map": ("train.py", 'features * config["scale"]', "features / 255", "the training data"),
     "labels": ("train.py", "> 0).astype", "< 0).astype", "the training data"),
     "between the calls": (
@@ -72,7 +75,7 @@ def apply(edit, directory):
         file, old, new, named = IN_CODE[edit]
         replace(directory / file, old, new)
     else:
-        value, named = (IN_FIRST_STAGE | IN_SECOND_STAGE | OUTDATING)[edit]
+        value, named = (IN_FIRST_STAGE | IN_SECOND_STAGE)[edit]
         (directory / "config.json").write_text(json.dumps(CONFIG | {edit: value}))
     return [], named
 
@@ -133,19 +136,6 @@ def test_another_experiment_raises_and_keeps_the_backups(edit, interrupted):
     assert sorted(directory.glob("backups/*")) == stored, log
 
 
-@pytest.mark.parametrize("edit", OUTDATING)
-def test_an_outdated_result_gives_the_result_of_a_fresh_run(edit, interrupted, unedited, tmp_path):
-    edited, fresh = interrupted(), create(tmp_path)
-    stored = backups_in(edited)
-    _, named = apply(edit, edited)
-    apply(edit, fresh)
-    log = run(edited, variables=JOB)
-    run(fresh)
-    assert result_of(edited) == result_of(fresh) != unedited(0), log
-    assert named in next(line for line in log.splitlines() if "is outdated" in line)
-    assert RESTORED not in log and backups_in(edited) == stored
-
-
 def test_harmless_edits_resume(interrupted, tmp_path):
     edited, fresh = interrupted(), create(tmp_path)
     for directory in (edited, fresh):
@@ -155,6 +145,7 @@ def test_harmless_edits_resume(interrupted, tmp_path):
             "        best,",
             "        best, keras.callbacks.TerminateOnNaN(),",
         )
+        replace(directory / "train.py", "(x, y)).shuffle", "(x, y)).cache().shuffle")
     log = run(edited)
     run(fresh)
     assert result_of(edited) == result_of(fresh) and RESTORED in log and "resuming in" in log, log
@@ -164,29 +155,16 @@ def test_harmless_edits_resume(interrupted, tmp_path):
 def test_a_requeued_job_resumes_and_reports_the_changes(interrupted, unedited):
     directory = interrupted(2)
     replace(directory / "train.py", "    epochs=3,\n", "    epochs=2 + 1,\n")
-    log = run(directory, "0.0", workers=2, variables=JOB | {"SLURM_RESTART_COUNT": "1"})
+    apply("pretrained", directory)
+    log = run(directory, workers=2, variables=JOB | {"SLURM_RESTART_COUNT": "1"})
     assert result_of(directory) == unedited(2) and RESTORED in log, log
-    assert log.count("same run ID, '4711' (changed: the command-line arguments and the script") == 2
+    assert log.count("same run ID, '4711' (changed: the script") == 2
     assert not (directory / "backups").exists()
 
 
-def test_outdated_backups_still_serve_the_script_that_wrote_them(interrupted, unedited):
+def test_the_user_can_accept_an_edit_of_a_completed_call(interrupted, unedited):
     directory = interrupted()
-    apply("epochs", directory)
-    run(directory)
-    (directory / "config.json").write_text(json.dumps(CONFIG))
-    log = run(directory)
-    assert result_of(directory) == unedited(0) and RESTORED in log and "resuming" in log, log
-    assert not (directory / "backups").exists()
-
-
-def test_the_user_can_accept_an_edit_even_after_a_run_has_begun_again(interrupted, unedited):
-    directory = interrupted()
-    apply("epochs", directory)
-    (directory / "dry run").touch()
-    assert "TF_SYNCDIST_ACCEPT_BACKUPS=1" in run(directory)
-    (directory / "dry run").unlink()
-    apply("pretrained_offset", directory)
+    apply("pretrained", directory)
     log = run(directory, variables=ACCEPT)
     assert result_of(directory) == unedited(0) and RESTORED in log, log
     assert "no effect, because the backup replaces them: the initial weights" in log, log

@@ -61,7 +61,7 @@ def test_a_released_directory_resumes(
     assert capsys.readouterr().err.count("does not record its `fit` call") == 1
     for own, expected in zip(weights, uninterrupted, strict=True):
         np.testing.assert_allclose(own, expected, atol=1e-5)
-    assert b"tf_syncdist backup 6" in max(folder.iterdir()).read_bytes()
+    assert b"tf_syncdist backup 7" in max(folder.iterdir()).read_bytes()
     # Earlier releases, with which this file runs as a script, lack these modules.
     from tf_syncdist.checkpoints import result_cleanup
     from tf_syncdist.checkpoints.script_backups import script_backups

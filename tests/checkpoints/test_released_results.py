@@ -3,7 +3,8 @@
 `released/5cffa066` is the working directory of programs/released_folds.py, which ran with that
 commit on PYTHONPATH and with INTERRUPT=1. `released/7a305c9f` stems likewise from
 programs/released_stages.py, `released/66acf5f9` from programs/released_gather.py, and
-`released/695d19d3`, `75b95427`, `45f04fc7` and `e1c09790` from programs/released_subclassed.py.
+`released/695d19d3`, `75b95427`, `45f04fc7`, `e1c09790`, `070333cd` and `e3d51788` from
+programs/released_subclassed.py.
 """
 
 import json
@@ -73,13 +74,11 @@ def test_a_script_may_skip_its_finished_folds(directory):
     assert not (directory / "backups").exists()
 
 
-@pytest.mark.parametrize("rate", ["0.1", "0.2"])
-def test_fingerprints_by_the_first_rules_are_still_compared(rate, tmp_path):
+def test_fingerprints_by_the_first_rules_resume(tmp_path):
     shutil.copytree(HERE / "released" / "7a305c9f", tmp_path, dirs_exist_ok=True)
-    log = run(tmp_path, int(rate != "0.1"), "released_stages.py", SECOND_RATE=rate)
+    log = run(tmp_path, program="released_stages.py")
     assert log.count(RESTORED) == 1 and "earlier run" not in log, log
-    expected = "resuming in epoch 2" if rate == "0.1" else "(changed: the value of `rate`"
-    assert expected in log, log
+    assert "resuming in epoch 2" in log and "cannot check whether configuration files" in log, log
 
 
 def test_a_backup_resumes_although_a_layer_names_a_moved_module(tmp_path):
@@ -97,13 +96,24 @@ def test_format_4_restores_an_unseeded_subclassed_model_and_its_callbacks(tmp_pa
     assert "from step 9: epochs [3]" in log and "see only the remaining epochs: Counter" in log, log
 
 
-@pytest.mark.release
-@pytest.mark.parametrize("commit", ["75b95427", "45f04fc7", "e1c09790"])
-def test_the_first_files_of_formats_3_to_5_resume(commit, tmp_path):
+@pytest.mark.parametrize(
+    "commit",
+    [
+        *(pytest.param(c, marks=pytest.mark.release) for c in ("75b95427", "45f04fc7", "e1c09790")),
+        *("070333cd", "e3d51788"),
+    ],
+)
+def test_the_files_of_formats_3_to_6_resume(commit, tmp_path):
     shutil.copytree(HERE / "released" / commit, tmp_path, dirs_exist_ok=True)
     log = run(tmp_path, program="released_subclassed.py")
     assert log.count(RESTORED) == 1 and "resuming in epoch 4" in log and "outdated" not in log, log
     assert not (tmp_path / "backups").exists()
+
+
+def test_format_6_still_shows_another_batch_size(tmp_path):
+    shutil.copytree(HERE / "released" / "e3d51788", tmp_path, dirs_exist_ok=True)
+    log = run(tmp_path, program="released_subclassed.py", BATCH_SIZE="4")
+    assert "another trial (changed: the argument `batch_size`" in log and RESTORED not in log, log
 
 
 def test_a_saved_model_loads_although_a_layer_names_a_moved_module():

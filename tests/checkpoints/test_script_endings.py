@@ -29,17 +29,18 @@ def pruned_trial():
 for fold in range(2):
     fit()
 """
-DELETED, SET_ASIDE = (0, 0), (2, 2)
+DELETED, KEPT, SET_ASIDE = (0, 0), (2, 0), (2, 2)
 # The script's last line, the number of the launcher's workers, the status, and the outcome.
 ENDINGS = {
     "last line": ("pass", 0, 0, DELETED),
     "caught exception": ("pruned_trial()", 0, 0, DELETED),
-    "exception": ("raise OSError(28, 'No space left on device')", 0, 1, SET_ASIDE),
-    "unknown status": ("sys.exit(1)", 0, 1, SET_ASIDE),
+    "exception": ("raise OSError(28, 'No space left on device')", 0, 1, KEPT),
+    "failing exit": ("sys.exit(1)", 0, 1, KEPT),
+    "early exit": ("sys.exit()", 0, 0, SET_ASIDE),
     "launcher, absl": ("app.run(lambda argv: pruned_trial())", 2, 0, DELETED),
     "launcher, one worker": ("code = 0; sys.exit(code)", 1, 0, DELETED),
-    "launcher, sys.exit": ("sys.exit(3 * strategy.is_chief)", 2, 3, SET_ASIDE),
-    "launcher, a peer raises": ("assert strategy.is_chief", 2, 1, SET_ASIDE),
+    "launcher, sys.exit": ("sys.exit(3 * strategy.is_chief)", 2, 3, KEPT),
+    "launcher, a peer raises": ("assert strategy.is_chief", 2, 1, KEPT),
 }
 
 
@@ -65,9 +66,17 @@ def test_a_script_that_gives_up_after_a_failed_fit_keeps_its_results(tmp_path):
     assert log.count(RESTORED) == 2, log
 
 
-def test_results_that_are_set_aside_are_restored_only_on_request(tmp_path):
+def test_a_typo_after_the_last_call_costs_no_training(tmp_path):
     (tmp_path / "train.py").write_text(SCRIPT + "prnt('done')")
     run(tmp_path, status=1)
+    (tmp_path / "train.py").write_text(SCRIPT + "print('done')")
+    assert run(tmp_path).count(RESTORED) == 2
+    assert not (tmp_path / "backups").exists()
+
+
+def test_results_that_are_set_aside_are_restored_only_on_request(tmp_path):
+    (tmp_path / "train.py").write_text(SCRIPT + "sys.exit()")
+    run(tmp_path)
     first = backups_in(tmp_path)
     (tmp_path / "train.py").write_text(SCRIPT + "print('done')")
     log = run(tmp_path)
@@ -77,7 +86,7 @@ def test_results_that_are_set_aside_are_restored_only_on_request(tmp_path):
     assert not (tmp_path / "backups").exists()
 
 
-def test_a_restart_by_the_launcher_restores_what_the_chief_has_set_aside(tmp_path):
+def test_a_restart_by_the_launcher_restores_the_results(tmp_path):
     (tmp_path / "train.py").write_text(
         SCRIPT + "sys.exit(os.environ['TF_SYNCDIST_RESTARTS'] == '0')"
     )
@@ -86,8 +95,8 @@ def test_a_restart_by_the_launcher_restores_what_the_chief_has_set_aside(tmp_pat
 
 
 def test_the_same_run_id_restores_results_that_are_set_aside(tmp_path):
-    (tmp_path / "train.py").write_text(SCRIPT + "assert sys.argv[1:]")
-    run(tmp_path, status=1, variables={"TF_SYNCDIST_RUN_ID": "a"})
+    (tmp_path / "train.py").write_text(SCRIPT + "sys.argv[1:] or sys.exit()")
+    run(tmp_path, variables={"TF_SYNCDIST_RUN_ID": "a"})
     log = run(tmp_path, "again", variables={"TF_SYNCDIST_RUN_ID": "a"})
     assert log.count(RESTORED) == 2 and stored(tmp_path) == DELETED, log
 
@@ -105,13 +114,6 @@ def test_no_result_stays_usable_where_the_launcher_cannot_reach(line, workers, o
     (tmp_path / "backups").mkdir()
     log = run(tmp_path, workers=workers)
     assert stored(tmp_path) == outcome and ("cannot reach" in log) == (outcome == SET_ASIDE), log
-
-
-def test_the_first_start_says_why_a_restart_may_not_resume(tmp_path):
-    edit = "open(__file__, 'a').write('edited = True')"
-    (tmp_path / "train.py").write_text(edit + SCRIPT + "fit(rate=np.random.rand() / 9)\n")
-    (warning,) = (line for line in run(tmp_path).splitlines() if "a restart of this script" in line)
-    assert "train.py was edited" in warning and "`np.random.rand` in line" in warning
 
 
 SEARCH = """
@@ -135,10 +137,10 @@ def test_the_result_of_a_skipped_trial_is_not_taken_for_an_outdated_one(tmp_path
 
 
 def test_the_budget_takes_the_oldest_backups_that_are_set_aside(tmp_path):
-    (tmp_path / "train.py").write_text(SCRIPT + "1 / 0")
-    run(tmp_path, status=1)
+    (tmp_path / "train.py").write_text(SCRIPT + "sys.exit()")
+    run(tmp_path)
     oldest, newer = backups_in(tmp_path)
     budget = 1.5 * (tmp_path / "backups" / newer).stat().st_size / 2**30
-    log = run(tmp_path, status=1, variables={"TF_SYNCDIST_RESULTS_GIB": str(budget)})
+    log = run(tmp_path, variables={"TF_SYNCDIST_RESULTS_GIB": str(budget)})
     assert f"deleting backups/{oldest}" in log.replace(f"{tmp_path}/", ""), log
     assert stored(tmp_path) == (3, 3) and backups_in(tmp_path)[0] == newer

@@ -136,3 +136,29 @@ def test_asking_whether_a_module_is_installed_keeps_its_seed() -> None:
     asks = "import tf_syncdist, importlib.util; importlib.util.find_spec('numpy')"
     program = f"{asks}; import random, numpy; {DRAW}"
     assert run(program, variables(0)) == run(program, variables(1))
+
+
+HISTORY = """
+import json, random, numpy, tf_syncdist
+from tf_syncdist.cluster.common_seed import common_seed, text_of
+drawn = [random.random(), numpy.random.random()]
+common_seed.renew({seed})
+print(json.dumps([text_of(common_seed.history), *drawn, random.random(), numpy.random.random()]))
+"""
+
+
+@pytest.mark.parametrize("environment", [{}, variables(0)], ids=["alone", "worker"])
+def test_the_history_repeats_the_draws_before_and_after_connecting(environment: dict) -> None:
+    first = run(HISTORY.format(seed=1), environment)
+    elsewhere = environment and variables(0, {"worker": ["10.0.0.8:1", "10.0.0.9:1"]})
+    assert run(HISTORY.format(seed=2), elsewhere | {SEED_VARIABLE: first[0]}) == first
+    with_id = [e | {"TF_SYNCDIST_RUN_ID": "7"} for e in (environment, elsewhere)]
+    assert run(HISTORY.format(seed=1), with_id[0]) == run(HISTORY.format(seed=2), with_id[1])
+
+
+@pytest.mark.parametrize("draws", [0, 1000])
+@pytest.mark.parametrize(("module", "index"), [("random", 0), ("numpy.random", 1)])
+def test_a_single_process_keeps_a_seed_from_before_the_import(module, index, draws) -> None:
+    program = f"import random, numpy; {module}.seed(3); [{module}.random() for _ in range({draws})]"
+    with_import = run(f"{program}; import tf_syncdist; {DRAW}", {})
+    assert with_import[index] == run(f"{program}; {DRAW}", {})[index]

@@ -9,6 +9,7 @@ import io
 from collections.abc import Callable
 from typing import NamedTuple
 
+from tf_syncdist.checkpoints import seed_restart
 from tf_syncdist.checkpoints.backup_search import FoundBackup
 from tf_syncdist.checkpoints.checkpoint import Checkpoint
 from tf_syncdist.errors import BackupError
@@ -34,6 +35,7 @@ class SearchReport(NamedTuple):
     place: str = ""
     epoch: int = 0
     error: str = ""
+    seed: str = ""
 
 
 class AsyncResume:
@@ -48,6 +50,9 @@ class AsyncResume:
             found = search()
         except BackupError as error:
             self._exchange(SearchReport(error=f"On worker {self._session.config.worker}: {error}"))
+            raise
+        except seed_restart.SeedRestart as restart:
+            self._exchange(SearchReport(seed=restart.seed))
             raise
         if found is None:
             self._exchange(SearchReport())
@@ -68,6 +73,8 @@ class AsyncResume:
         report = self._exchange(None)
         if report is not None and report.error:
             raise BackupError(report.error)
+        if report is not None and report.seed:
+            raise seed_restart.request(report.seed)
         return report
 
     def receive_checkpoint(self) -> Checkpoint | None:

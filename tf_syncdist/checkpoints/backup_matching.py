@@ -2,23 +2,17 @@
 
 The number of a call cannot decide that, because a script may skip its finished folds when it
 resumes. So each checkpoint describes the call that wrote it: a `CallIdentity` locates the call in
-the script, and a `RunFingerprint` shows whether the checkpoint is still valid for it. An
-unfinished training needs only the same `Experiment`, or the same `RunId`.
+the script, and a `RunFingerprint` shows whether the checkpoint is still valid for it.
+
+A call whose backup is not valid must not train. The exception is a search, which may draw other
+trials in each start of an unchanged script.
 """
 
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
-from tf_syncdist.checkpoints.experiment import LAYERS, OPTIMIZER
-from tf_syncdist.checkpoints.run_fingerprint import (
-    COMMAND_LINE,
-    DATA,
-    EARLIER_CALL,
-    EPOCHS,
-    UNKNOWN_FINGERPRINT,
-    VALIDATION_DATA,
-    RunFingerprint,
-)
+from tf_syncdist.checkpoints.experiment import DATA, LAYERS, OPTIMIZER
+from tf_syncdist.checkpoints.run_fingerprint import COMMAND_LINE, EARLIER_CALL, RunFingerprint
 
 ACCEPT_VARIABLE = "TF_SYNCDIST_ACCEPT_BACKUPS"
 """Environment variable that lets a job use backups that are outdated or set aside."""
@@ -44,14 +38,12 @@ class CallIdentity(NamedTuple):
     progress: int = 0
 
 
-_IDENTITY_PHRASES = (
-    "the script",
-    "a loop variable",
-    "the model's settings",
-    DATA,
-    EPOCHS,
-    "the optimizer's state",
-)
+_PHRASES = {
+    "model": "the model's settings",
+    "data": DATA,
+    "epochs": "the argument `epochs` of a completed call",
+    "progress": "the optimizer's state",
+}
 
 
 class BackupOwner(NamedTuple):
@@ -70,7 +62,7 @@ class BackupOwner(NamedTuple):
     identity: CallIdentity
     number: int = 0
     is_closed: bool = False
-    fingerprint: RunFingerprint = UNKNOWN_FINGERPRINT
+    fingerprint: RunFingerprint = RunFingerprint()
     epochs: int = 0
     has_result: bool = False
     keeps_result: bool = True
@@ -82,8 +74,9 @@ class BackupOwner(NamedTuple):
 
     def has_variables_of(self, other: BackupOwner) -> bool:
         """Returns whether the layers and the optimizers are known to be equal, apart from names."""
-        own, theirs = self.fingerprint.experiment, other.fingerprint.experiment
-        return bool(own and theirs and {LAYERS, OPTIMIZER}.isdisjoint(own.changes(theirs)))
+        own, theirs = self.fingerprint, other.fingerprint
+        changed = own.experiment.changed_settings(theirs.experiment)
+        return own.is_complete and theirs.is_complete and {LAYERS, OPTIMIZER}.isdisjoint(changed)
 
 
 class MatchContext(NamedTuple):
@@ -110,11 +103,11 @@ class BackupMatch(NamedTuple):
     Attributes:
         own: The trainings from whose newest checkpoint the call resumes.
         unclear: Those that might belong to it. The job must not use or delete them.
-        outdated: Those that belong to this call or this script as they were before a change.
+        outdated: Those of the trials that an earlier start of a search has made in its place.
         conflicting: Those of another experiment, which keep the call from training.
         changes: What has changed since the trainings in the first of those lists that has any.
         edits: Those changes since the `own` trainings that can affect the steps.
-        is_of_run: Whether an earlier start of this run has written or used those trainings.
+        is_of_run: Whether an earlier start of this run has written or used the `own` trainings.
     """
 
     own: Sequence[int] = ()
@@ -151,216 +144,204 @@ def match(
             first; `None` if it is unknown, or cannot be read.
         context: What else the job knows.
     """
-    unknown = [training for training, owner in stored.items() if owner is None]
-    stored = {t: owner and _with_known_data(owner, call) for t, owner in stored.items()}
     known = {
         training: owner
         for training, owner in stored.items()
         # This leaves out the pruned or failed trials of a search, for example.
         if owner is not None and not (training in context.opened and _is_other_task(owner, call))
     }
-    changes = {
-        training: _invalidating_changes(owner, call, training in context.opened, context)
-        for training, owner in known.items()
-    }
-    valid = {training: owner for training, owner in known.items() if not changes[training]}
-    own = _located(call, valid)
-    if len({valid[training].number for training in own}) > 1:
+    matcher = _Matcher(call, known, context)
+    own = matcher.at_same_place()
+    if len({known[training].number for training in own}) > 1:
         return BackupMatch(unclear=own)
-    in_use = {t: owner for t, owner in known.items() if t not in context.set_aside}
-    own = own or _restarted(call, known, changes, context)
-    earlier = _before_edit(call, in_use, context)
-    own = own or [t for t in earlier if _is_usable(known[t], call, changes[t])]
+    own = own or [training for training in matcher.candidates if matcher.can_adopt(training)]
     if context.accepts and not any(known[t].has_result or t in context.opened for t in own):
         # The user may have stopped a run that had begun to train again.
-        accepted = _closest(call, known) or [t for t in earlier if not known[t].is_closed][:1]
+        accepted = matcher.closest()
         own = accepted if not own or any(known[t].has_result for t in accepted) else own
     if own:
-        is_retry = own[0] in context.opened
-        found = changes[own[0]] or ([] if is_retry else _changed_identity(known[own[0]], call))
-        edits = _edits(known[own[0]], call) if found else []
-        return BackupMatch(own, changes=found, edits=edits, is_of_run=own[0] in context.of_run)
-    for training in earlier:
-        if conflicts := call.fingerprint.conflicts(known[training].fingerprint):
-            # In each start, a search draws other trials, which must not stop it.
-            if _changed_sources(known[training], call) or not call.fingerprint.is_in_loop:
-                return BackupMatch(conflicting=[training], changes=conflicts)
-    if unknown:
-        return BackupMatch(unknown)
-    result = _without_own(call, in_use, changes)
-    return result._replace(is_of_run=any(t in context.of_run for t in result.outdated[:1]))
+        return matcher.resuming(own)
+    unknown = [training for training, owner in stored.items() if owner is None]
+    found = matcher.without_own()
+    return BackupMatch(unknown) if unknown and not found.conflicting else found
 
 
-def _with_known_data(stored: BackupOwner, call: BackupOwner) -> BackupOwner:
-    """Corrects `CallIdentity.data`, which depends on how Keras has shuffled a directory."""
-    if not _has_same_outline(stored, call):
-        return stored
-    return stored._replace(identity=stored.identity._replace(data=call.identity.data))
+class _Matcher:
+    """Compares one call with the trainings whose owners are known.
 
+    Attributes:
+        candidates: The trainings in use that the call may have written: those of its statement,
+            and then those of its turn, because the user may have edited the statement.
+    """
 
-def _has_same_outline(stored: BackupOwner, call: BackupOwner) -> bool:
-    theirs, own = stored.fingerprint, call.fingerprint
-    if theirs.data_outline and own.data_outline:
-        return theirs.data_outline == own.data_outline
-    return stored.identity.data == call.identity.data
+    def __init__(
+        self, call: BackupOwner, known: Mapping[int, BackupOwner], context: MatchContext
+    ) -> None:
+        self._call, self._known, self._context = call, known, context
+        self._in_use = {t: owner for t, owner in known.items() if t not in context.set_aside}
+        self._unfinished = [t for t, owner in self._in_use.items() if not _is_finished(owner)]
+        self._conflicts = {training: self._find_conflicts(training) for training in known}
+        self._here = [t for t, owner in self._in_use.items() if _is_same_place(owner, call)]
+        moved = [t for t in self._in_use if t not in self._here and self._may_have_moved(t)]
+        self.candidates = self._here + moved
 
+    def at_same_place(self) -> list[int]:
+        """Returns the valid trainings that the same statement has written in the same iteration."""
+        call = self._call
+        found = {
+            training: owner
+            for training, owner in self._known.items()
+            if _is_same_place(owner, call) and not self._conflicts[training]
+            if training in self._in_use or not self._changed_sources(training)
+        }
+        exact = {t: owner for t, owner in found.items() if owner.identity == call.identity}
+        in_turn = [t for t, owner in (exact or found).items() if owner.number == call.number]
+        # Equal calls, as for the members of an ensemble, differ only in their random numbers.
+        generators = call.fingerprint.generators
+        certain = [t for t in in_turn if 0 != generators == found[t].fingerprint.generators]
+        return certain or [*(exact or found)]
 
-def _has_same_settings(stored: BackupOwner, call: BackupOwner, changes: Sequence[str]) -> bool:
-    """Returns whether the examples and hyperparameters seem unchanged, even if files have moved."""
-    moved = {DATA, VALIDATION_DATA, *call.fingerprint.locations, *_changed_sources(stored, call)}
-    return moved.issuperset(changes) and _has_same_outline(stored, call)
-
-
-def _restarted(
-    call: BackupOwner,
-    known: Mapping[int, BackupOwner],
-    changes: Mapping[int, Sequence[str]],
-    context: MatchContext,
-) -> list[int]:
-    """Returns the newest training of this call from an earlier start of the same run."""
-    if context.follows_outdated:
-        return []
-    usable = {}
-    for training, owner in known.items():
-        # If an earlier call has trained again with other inputs, this backup would undo that.
-        if training not in context.of_run or EARLIER_CALL in changes[training]:
-            continue
-        # A script may skip folds or draw other trials, and a batch job may run several commands.
-        is_other_command = (
-            COMMAND_LINE in changes[training] and not call.fingerprint.run.is_explicit
-        )
-        is_one_of_many = call.fingerprint.is_in_loop or is_other_command
-        if not is_one_of_many or _has_same_settings(owner, call, changes[training]):
-            usable[training] = owner
-    here = [t for t, owner in usable.items() if _is_same_place(owner, call)]
-    if len({usable[training].number for training in here}) > 1:
-        here = [training for training in here if usable[training].number == call.number]
-    return (here or [t for t, owner in usable.items() if _is_moved_call(owner, call)])[:1]
-
-
-def _is_moved_call(stored: BackupOwner, call: BackupOwner) -> bool:
-    """Returns whether a training belongs to a call although another statement has written it."""
-    if not _has_same_turn(stored, call):
-        return False
-    if not (stored.is_closed or stored.number) and stored.fingerprint.follows_result:
-        # A later call may have continued this call's training, with `delete_checkpoint=False`.
-        return True
-    # Without an edit, the script has skipped the other statement.
-    is_edited = any(name != COMMAND_LINE for name in _changed_sources(stored, call))
-    one, other = stored.identity, call.identity
-    is_alike = (one.model, one.progress) == (other.model, other.progress)
-    return is_edited and is_alike and _has_same_outline(stored, call)
-
-
-def _invalidating_changes(
-    stored: BackupOwner, call: BackupOwner, is_opened: bool, context: MatchContext
-) -> list[str]:
-    """Returns why a training is not valid for a call; nothing if it is, or if that is unknown."""
-    if is_opened and not _would_be_skipped(stored, call):
-        # The script retries or continues a training of its own.
-        return []
-    theirs, own = stored.fingerprint, call.fingerprint
-    found = []
-    if theirs.is_known:
-        found = own.changed_sources(theirs)
+    def can_adopt(self, training: int) -> bool:
+        """Returns whether the call can use a candidate that another statement has written."""
+        stored = self._known[training]
+        if _would_be_skipped(stored, self._call):
+            is_same_iteration = stored.identity.loops == self._call.identity.loops
+            return is_same_iteration and not self._conflicts[training]
         # With `delete_checkpoint=False`, a later call may have continued this call's training.
-        if stored.is_closed or own.token not in theirs.earlier_calls:
-            found += own.changed_inputs(theirs) + ([] if is_opened else own.changed_start(theirs))
-    if theirs.is_known and stored.has_result and not call.keeps_result:
-        found = ["the strategy or the kind of process"]
-    return found or ([EARLIER_CALL] if context.follows_outdated and not is_opened else [])
+        theirs, own = stored.fingerprint, self._call.fingerprint
+        is_continued = own.token in theirs.earlier_calls and stored.number == self._call.number
+        is_elsewhere = stored.identity.statements != self._call.identity.statements
+        has_other_loop = stored.identity.loops != self._call.identity.loops
+        return not self._conflicts[training] or (is_continued and (is_elsewhere or has_other_loop))
+
+    def closest(self) -> list[int]:
+        """Returns this call's newest result or else training, whatever has changed."""
+        known, call = self._known, self._call
+        here = [t for t, owner in known.items() if _is_same_place(owner, call)]
+        edited = [t for t, owner in known.items() if _has_same_turn(owner, call)]
+        found = [t for t in edited if t in here] or here
+        found += [t for t in edited if t not in found]
+        found = found or [t for t in self.candidates if not known[t].is_closed]
+        return sorted(found, key=lambda training: not known[training].has_result)[:1]
+
+    def resuming(self, own: Sequence[int]) -> BackupMatch:
+        training = own[0]
+        if training in self._context.opened:
+            return BackupMatch(own)
+        edits = self._call.fingerprint.changes(self._known[training].fingerprint)
+        edits = [*dict.fromkeys(edits + self._conflicts[training])]
+        changes = self._changed_sources(training) + edits
+        is_of_run = training in self._context.of_run
+        return BackupMatch(own, changes=changes, edits=edits, is_of_run=is_of_run)
+
+    def without_own(self) -> BackupMatch:
+        """Decides whether a call without a valid backup may start from the beginning."""
+        conflicts, context = self._conflicts, self._context
+        invalid = [training for training in self.candidates if conflicts[training]]
+        invalid.sort(key=lambda training: self._known[training].number != self._call.number)
+        for training in invalid:
+            if not self._may_be_other_trial(training):
+                return BackupMatch(conflicting=[training], changes=conflicts[training])
+        if outdated := [training for training in invalid if training in self._here]:
+            return BackupMatch(outdated=outdated, changes=conflicts[outdated[0]])
+        # After an edit, no call may be left to resume an unfinished training.
+        edited = [t for t in self._unfinished if t not in context.opened and self._is_edited(t)]
+        if edited and self._call.keeps_result and not (context.accepts or context.follows_outdated):
+            return BackupMatch(conflicting=edited[:1], changes=self._changed_sources(edited[0]))
+        kept = [t for t, owner in self._in_use.items() if not owner.is_closed]
+        return BackupMatch(unclear=[training for training in kept if not conflicts[training]])
+
+    def _may_have_moved(self, training: int) -> bool:
+        stored, call = self._known[training], self._call
+        has_other_code = bool(set(self._changed_sources(training)) - {COMMAND_LINE})
+        if _would_be_skipped(stored, call) and not (has_other_code or self._context.accepts):
+            # The script has skipped the other statement.
+            return False
+        is_other_fold = stored.identity.loops != call.identity.loops and _is_other_task(
+            stored, call
+        )
+        return stored.number == call.number and not is_other_fold
+
+    def _find_conflicts(self, training: int) -> list[str]:
+        """Returns why a training is not valid for the call."""
+        stored, call, context = self._known[training], self._call, self._context
+        theirs, own = stored.fingerprint, call.fingerprint
+        is_skipped, is_opened = _would_be_skipped(stored, call), training in context.opened
+        is_same_model = stored.identity.model == call.identity.model
+        if is_opened and not is_skipped and (stored.has_result or is_same_model):
+            # The script retries or continues a training of its own.
+            return []
+        if theirs.is_known and stored.has_result and not call.keeps_result:
+            return ["the strategy or the kind of process"]
+        # A result that the user has kept after a success must not stand in for a new training.
+        is_new_run = is_skipped and not (stored.is_closed or self._unfinished)
+        is_restart = self._is_restart(training)
+        found = own.conflicts(theirs, not is_restart and (is_new_run or self._is_edited(training)))
+        if not theirs.is_complete and stored.identity.data == call.identity.data:
+            # Only the identity of such a checkpoint tolerates other rounding.
+            found = [name for name in found if name != DATA]
+        found += _changed_identity(stored, call, is_skipped)
+        if is_restart and not own.is_in_loop and EARLIER_CALL not in found:
+            found = [DATA] * own.experiment.has_other_examples(theirs.experiment)
+        return found or [EARLIER_CALL] * (context.follows_outdated and not is_opened)
+
+    def _may_be_other_trial(self, training: int) -> bool:
+        """Returns whether the call may train although this candidate conflicts with it."""
+        stored, context = self._known[training], self._context
+        theirs, own = stored.fingerprint, self._call.fingerprint
+        is_earlier_call = training in context.opened and _is_finished(stored)
+        if is_earlier_call or context.follows_outdated:
+            return True
+        if self._is_edited(training):
+            return False
+        if not own.is_in_loop:
+            # It follows a search that has drawn other trials.
+            return EARLIER_CALL in self._conflicts[training]
+        is_other_split = own.experiment.has_other_examples(theirs.experiment)
+        if own.experiment.changed_settings(theirs.experiment) or not is_other_split:
+            return True
+        # A script that skips its finished folds may have reached a new one.
+        return not (self._unfinished or own.has_other_job_seeds(theirs))
+
+    def _is_restart(self, training: int) -> bool:
+        """Returns whether the run ID vouches for a training. A Slurm job may run many commands."""
+        is_other_command = COMMAND_LINE in self._changed_sources(training)
+        is_explicit = self._call.fingerprint.run.is_explicit
+        return training in self._context.of_run and (is_explicit or not is_other_command)
+
+    def _is_edited(self, training: int) -> bool:
+        return bool(self._changed_sources(training)) and not self._is_restart(training)
+
+    def _changed_sources(self, training: int) -> list[str]:
+        return self._call.fingerprint.changed_sources(self._known[training].fingerprint)
+
+
+def _changed_identity(stored: BackupOwner, call: BackupOwner, is_skipped: bool) -> list[str]:
+    """Compares the parts of the identities that the fingerprints do not cover."""
+    theirs, own = stored.fingerprint, call.fingerprint
+    has_other_replicas = own.experiment.has_other_replicas(theirs.experiment)
+    is_partial = not theirs.is_complete
+    may_be_trial = own.is_in_loop and (theirs.is_known or is_skipped)
+    is_compared = {
+        "model": is_partial and (may_be_trial or (is_skipped and not has_other_replicas)),
+        "data": is_partial and is_skipped and (own.is_in_loop or not theirs.is_known),
+        "epochs": is_skipped,
+        # It includes the learning rates, which may follow the number of replicas.
+        "progress": is_skipped and not (has_other_replicas and stored.number == call.number),
+    }
+    return [
+        phrase
+        for part, phrase in _PHRASES.items()
+        if is_compared[part] and getattr(stored.identity, part) != getattr(call.identity, part)
+    ]
+
+
+def _is_finished(stored: BackupOwner) -> bool:
+    return stored.is_closed or stored.has_result
 
 
 def _would_be_skipped(stored: BackupOwner, call: BackupOwner) -> bool:
     return stored.is_closed or (stored.has_result and call.epochs <= stored.epochs)
-
-
-def _located(call: BackupOwner, valid: Mapping[int, BackupOwner]) -> list[int]:
-    """Returns the trainings that the same statement has written with the same loop variables."""
-    here = {t: owner for t, owner in valid.items() if _is_same_place(owner, call)}
-    found = [t for t, owner in here.items() if owner.identity == call.identity]
-    # An unseeded split or more epochs do not prevent resuming, but a result must match exactly.
-    return found or [
-        t
-        for t, owner in here.items()
-        if owner.identity.model == call.identity.model and not _would_be_skipped(owner, call)
-    ]
-
-
-def _before_edit(
-    call: BackupOwner, in_use: Mapping[int, BackupOwner], context: MatchContext
-) -> list[int]:
-    """Returns the trainings that this call may have written, if the script has not finished."""
-    own = {t: owner for t, owner in in_use.items() if _is_same_place(owner, call)} or {
-        training: owner
-        for training, owner in in_use.items()
-        if owner.number == call.number
-        and not (owner.identity.loops != call.identity.loops and _is_other_task(owner, call))
-    }
-    if context.accepts:
-        return [*own]
-    is_unfinished = any(not owner.has_result and not owner.is_closed for owner in in_use.values())
-    if context.follows_outdated:
-        return [t for t in own if t in context.opened]
-    return [t for t, owner in own.items() if is_unfinished or not _would_be_skipped(owner, call)]
-
-
-def _is_usable(stored: BackupOwner, call: BackupOwner, changes: Sequence[str]) -> bool:
-    if _would_be_skipped(stored, call):
-        # A result also depends on the epochs, the metrics and the callbacks that select a model.
-        is_alike = stored.identity[1:] == call.identity[1:]
-        return is_alike and bool(changes) and list(changes) == _changed_sources(stored, call)
-    if not changes and (stored.has_result or stored.identity.model == call.identity.model):
-        return True
-    # If an earlier call has trained again with other inputs, this backup would undo its result.
-    is_stale = EARLIER_CALL in changes and call.fingerprint.follows_result
-    return not (is_stale or call.fingerprint.conflicts(stored.fingerprint))
-
-
-def _edits(stored: BackupOwner, call: BackupOwner) -> list[str]:
-    theirs, own = stored.fingerprint, call.fingerprint
-    if theirs.experiment and own.experiment:
-        return own.experiment.changes(theirs.experiment) + own.changed_start(theirs)
-    return own.conflicts(theirs)
-
-
-def _closest(call: BackupOwner, known: Mapping[int, BackupOwner]) -> list[int]:
-    """Returns this call's newest result or else training, whatever has changed in the script."""
-    here = [t for t, owner in known.items() if _is_same_place(owner, call)]
-    edited = [t for t, owner in known.items() if _has_same_turn(owner, call)]
-    found = [t for t in edited if t in here] or here
-    # Between two runs, the statement of the call may have been edited.
-    found += [t for t in edited if t not in found]
-    return sorted(found, key=lambda training: not known[training].has_result)[:1]
-
-
-def _without_own(
-    call: BackupOwner, in_use: Mapping[int, BackupOwner], changes: Mapping[int, Sequence[str]]
-) -> BackupMatch:
-    """Explains why a call starts from the beginning."""
-    here = [t for t, owner in in_use.items() if _is_same_place(owner, call)]
-    outdated = [t for t in here if changes[t] or _would_be_skipped(in_use[t], call)]
-    outdated += [t for t in in_use if t not in outdated and _changed_sources(in_use[t], call)]
-    if not outdated:
-        unfinished = [t for t, owner in in_use.items() if not (owner.is_closed or changes[t])]
-        return BackupMatch(unclear=unfinished)
-    first = outdated[0]
-    found = changes[first] or _changed_identity(in_use[first], call)
-    if not _is_same_place(in_use[first], call):
-        found = _changed_sources(in_use[first], call)
-    return BackupMatch(outdated=outdated, changes=found)
-
-
-def _changed_sources(stored: BackupOwner, call: BackupOwner) -> list[str]:
-    return call.fingerprint.changed_sources(stored.fingerprint)
-
-
-def _changed_identity(stored: BackupOwner, call: BackupOwner) -> list[str]:
-    if stored.fingerprint.is_known and not _would_be_skipped(stored, call):
-        # The fingerprints are equal, so the script has only retried or continued the training.
-        return []
-    parts = zip(_IDENTITY_PHRASES, stored.identity, call.identity, strict=True)
-    return [phrase for phrase, theirs, own in parts if theirs != own]
 
 
 def _is_same_place(first: BackupOwner, second: BackupOwner) -> bool:

@@ -7,14 +7,16 @@ checkpoint or the same error. The job starts from scratch only if every director
 import collections
 import contextlib
 import os
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Any, NamedTuple, Protocol
 
 from tf_syncdist.checkpoints import (
     backup_matching,
     backup_names,
     backup_roster,
+    migration,
     resume_messages,
+    seed_restart,
     state_tree,
 )
 from tf_syncdist.checkpoints.backup_directory import BackupDirectory
@@ -34,7 +36,6 @@ from tf_syncdist.checkpoints.backup_names import (
 from tf_syncdist.checkpoints.backup_roster import Roster
 from tf_syncdist.checkpoints.checkpoint import Checkpoint
 from tf_syncdist.checkpoints.directory_history import DirectoryHistory
-from tf_syncdist.checkpoints.run_fingerprint import RunFingerprint
 from tf_syncdist.cluster import result_list
 from tf_syncdist.errors import BackupError
 
@@ -45,7 +46,6 @@ _MAX_ERROR_CHARACTERS = 1000
 _VALID, _DAMAGED, _INCOMPLETE, _INACCESSIBLE = "valid", "damaged", "incomplete", "inaccessible"
 # A verdict, a text, and for a valid file its bytes and its checkpoint.
 _Read = tuple[str, str, bytes | None, Checkpoint | None]
-Rehash = Callable[[Mapping[int, RunFingerprint]], dict[int, RunFingerprint]]
 
 
 class Team(Protocol):
@@ -96,7 +96,6 @@ class BackupSearch:
         call: The `fit` call that is starting. The first worker's counts.
         history: What this process knows of the directory.
         follows_outdated: See `MatchContext`.
-        rehash: See `CallInputs.rehash`.
 
     Attributes:
         call: The call as the first worker describes it.
@@ -119,13 +118,12 @@ class BackupSearch:
         call: BackupOwner,
         history: DirectoryHistory,
         follows_outdated: bool,
-        rehash: Rehash,
     ) -> None:
         self.call, self.match = call, BackupMatch()
         self.set_aside: set[int] = set()
         self.of_other_calls: dict[int, tuple[BackupName, BackupOwner]] = {}
         self._history, self._follows_outdated = history, follows_outdated
-        self._accepts, self._rehash = accepts_outdated(), rehash
+        self._accepts = accepts_outdated()
         # The files that were read for their owners: the last valid one, and all others.
         self._reads: dict[BackupName, _Read] = {}
         self.can_write = True
@@ -141,7 +139,8 @@ class BackupSearch:
 
         Raises:
             BackupError: If the first worker cannot write, if a directory or the newest checkpoint
-                is inaccessible, or if all checkpoints are damaged.
+                is inaccessible, if all checkpoints are damaged, or if one is of another experiment.
+            SeedRestart: If the launcher must start the script again with the backup's seed.
         """
         own = self._survey() if self._worker in self._searchers else None
         reports = {worker: found for worker, found in self._team.all_gather(own).items() if found}
@@ -180,12 +179,18 @@ class BackupSearch:
         self._check_not_adopted(call)
         follows_outdated = any(report["follows_outdated"] for report in reports.values())
         context = MatchContext(opened, aside | outdated, follows_outdated, accepts, of_run)
-        comparable = self._comparable({t: known[t] for t in newest if t in known}, min(reports))
-        stored = {training: comparable.get(training) for training in newest}
+        stored = {training: known.get(training) for training in newest}
         found = self.match = backup_matching.match(call, stored, context)
+        earlier = {t: owner for t, owner in stored.items() if owner and t not in opened}
+        seed = seed_restart.needed_seed(call, earlier, found, context.set_aside)
+        if seed and all(report["can_restart"] for report in reports.values()):
+            raise seed_restart.request(seed)
         if found.conflicting:
-            place = self._directory.place(newest[found.conflicting[0]])
-            raise BackupError(resume_messages.other_experiment(found, place))
+            training = found.conflicting[0]
+            place = self._directory.place(newest[training])
+            raise BackupError(
+                resume_messages.other_experiment(found, known[training], call, place, seed)
+            )
         for training in known.keys() & set(found.own) - opened:
             if (statements := known[training].identity.statements) != call.identity.statements:
                 self._history.adopted[statements] = training
@@ -193,24 +198,11 @@ class BackupSearch:
             self.of_other_calls[training] = (newest[training], known[training])
         self.set_aside = (aside | outdated | set(found.outdated)) - set(found.own)
         if self._worker == min(reports):
-            self._explain(found, newest, () if accepts else aside)
+            self._explain(found, newest, () if accepts else aside, seed)
         self._history.unclear.update(found.unclear)
         self._history.unclear.difference_update(found.own)
         self._mark(aside, known)
         return found.own
-
-    def _comparable(self, owners: dict[int, BackupOwner], first: int) -> dict[int, BackupOwner]:
-        """Converts the fingerprints to the call's hashing rules, with worker `first`'s objects."""
-        prints = {t: one.fingerprint for t, one in owners.items() if one.fingerprint.is_known}
-        other = {t: one for t, one in prints.items() if one.rules < self.call.fingerprint.rules}
-        if not other:
-            return owners
-        received = self._team.broadcast(self._rehash(other) if self._worker == first else None)
-        if received is None:
-            raise _lost_error(first)
-        for training, fields in received.items():
-            owners[training] = owners[training]._replace(fingerprint=RunFingerprint.parse(fields))
-        return owners
 
     def _mark(self, aside: Collection[int], known: dict[int, BackupOwner]) -> None:
         """Marks this host's copies of the trainings in `set_aside`, and records their sizes."""
@@ -243,7 +235,7 @@ class BackupSearch:
             )
 
     def _explain(
-        self, found: BackupMatch, newest: dict[int, BackupName], aside: Collection[int]
+        self, found: BackupMatch, newest: dict[int, BackupName], aside: Collection[int], seed: str
     ) -> None:
         directory, history = self._directory, self._history
         if unclear := [newest[t] for t in found.unclear if t not in history.unclear]:
@@ -255,7 +247,7 @@ class BackupSearch:
             )
         if found.outdated:
             place = directory.place(newest[found.outdated[0]])
-            self._warn(resume_messages.outdated(found, place))
+            self._warn(resume_messages.outdated(found, place, seed))
         elif aside and not (found.own or history.has_named_set_aside):
             self._warn(resume_messages.set_aside(len(aside), directory.path))
         history.has_named_set_aside |= bool(found.outdated or aside)
@@ -309,6 +301,7 @@ class BackupSearch:
             "call": self.call,
             "follows_outdated": self._follows_outdated,
             "accepts": self._accepts,
+            "can_restart": seed_restart.is_possible(),
         }
 
     def _find_owner(self, names: list[BackupName]) -> tuple[BackupName, BackupOwner] | None:
@@ -318,7 +311,9 @@ class BackupSearch:
                 # If the marker is damaged, the checkpoint itself has the same information.
                 with contextlib.suppress(Exception):
                     stored = state_tree.from_bytes(self._directory.read(f"{name}{OUTDATED}"))
-                    self._history.owners[name] = BackupOwner.parse(stored)
+                    self._history.owners[name] = BackupOwner.parse(
+                        migration.converted_owner(stored)
+                    )
             if name not in self._history.owners:
                 self._reads = {n: read for n, read in self._reads.items() if read[0] != _VALID}
                 *_, checkpoint = self._reads[name] = self._read(name)

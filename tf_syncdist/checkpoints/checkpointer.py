@@ -12,7 +12,7 @@ import dataclasses
 import time
 from typing import Any
 
-from tf_syncdist.checkpoints import input_settings, resume_messages
+from tf_syncdist.checkpoints import resume_messages
 from tf_syncdist.checkpoints.backup_names import BackupName
 from tf_syncdist.checkpoints.backup_schedule import BackupOptions
 from tf_syncdist.checkpoints.checkpoint import Checkpoint
@@ -112,8 +112,7 @@ class Checkpointer:
         """Returns the input order and position in the loaded checkpoint, for this run's input."""
         loaded = self._resumer.checkpoint or Checkpoint(epoch=0)
         stored = StoredOrder(loaded.order, loaded.epoch, loaded.step)
-        is_resized = bool(input_settings.resized(loaded.settings, settings))
-        return stored.for_resized_input() if is_resized else stored
+        return stored.for_resized_input() if self._resumer.resized(settings) else stored
 
     def restore(self, epochs: int, data: TrainingInput) -> Checkpoint | None:
         """Restores the loaded checkpoint and returns it; `None` if there is none.

@@ -22,7 +22,7 @@ def changed(stored: Settings, own: Settings) -> str:
     return ""
 
 
-def resized(stored: Settings, own: Settings) -> str:
-    """Like `changed`, unless the script batches its data differently."""
+def resized(stored: Settings, own: Settings, has_other_replicas: bool) -> str:
+    """Like `changed`, unless the script batches its data differently for the same replicas."""
     is_edited = changed(stored, {name: own.get(name) for name in (BATCH_SIZE, EXECUTION)})
-    return "" if is_edited else changed(stored, own)
+    return "" if is_edited and not has_other_replicas else changed(stored, own)

@@ -22,9 +22,10 @@ from tf_syncdist.checkpoints.backup_matching import (
 )
 from tf_syncdist.checkpoints.backup_names import BackupName
 from tf_syncdist.checkpoints.backup_roster import Roster, RosterEntry, SavePlan
-from tf_syncdist.checkpoints.backup_search import BackupSearch, FoundBackup, Rehash, Team
+from tf_syncdist.checkpoints.backup_search import BackupSearch, FoundBackup, Team
 from tf_syncdist.checkpoints.checkpoint import Checkpoint
 from tf_syncdist.checkpoints.directory_history import DirectoryHistory
+from tf_syncdist.checkpoints.seed_restart import SeedRestart
 from tf_syncdist.checkpoints.storage import locations
 from tf_syncdist.errors import BackupError
 
@@ -106,11 +107,7 @@ class JobBackups:
         self._has_noticed_other_job = False
 
     def start(
-        self,
-        team: Team,
-        follows_outdated: bool = False,
-        is_catching_up: bool = False,
-        rehash: Rehash = dict,
+        self, team: Team, follows_outdated: bool = False, is_catching_up: bool = False
     ) -> FoundBackup | None:
         """Returns the checkpoint to resume from, if there is one. All of `team` must call it.
 
@@ -118,7 +115,6 @@ class JobBackups:
             team: The workers.
             follows_outdated: See `MatchContext`.
             is_catching_up: See `RosterEntry`.
-            rehash: See `BackupSearch`.
 
         Raises:
             BackupError: On all workers; see `BackupSearch.run`.
@@ -137,11 +133,10 @@ class JobBackups:
             self.owner,
             self._history,
             follows_outdated,
-            rehash,
         )
         try:
             found = search.run()
-        except BackupError:
+        except BackupError, SeedRestart:
             if search.files:
                 self._directory.release(self._entry.token)
             raise

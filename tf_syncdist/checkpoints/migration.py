@@ -6,22 +6,30 @@
     3       the owner's fingerprint, and the saves of `ModelCheckpoint` during a `fit`
     4       the attributes of callbacks and the outside variables, except in a result
     5       the experiment, the logs of the epochs, and the fingerprint if no result is kept
+    6       the job's seed, and hashes that compare with today's; see `_converted_fingerprint`
 
 A missing field gets its default, which means "unknown". The conversions depend on the content
 instead of the number, because earlier releases have copied old checkpoints into newer files.
-Hashes can be converted only with the running script; see `fingerprints/older_rules.py`.
 """
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
 
 from tf_syncdist.checkpoints import state_tree
-from tf_syncdist.checkpoints.run_fingerprint import UNKNOWN_FINGERPRINT
+from tf_syncdist.checkpoints.experiment import DATA, LEARNING_RATE, Data, Examples, Experiment
+from tf_syncdist.checkpoints.run_fingerprint import RunFingerprint
+from tf_syncdist.hashing import stable_hash
 
-_FORMATS = [f"tf_syncdist backup {number}" for number in range(1, 7)]
+_FORMATS = [f"tf_syncdist backup {number}" for number in range(1, 8)]
 CURRENT_FORMAT = _FORMATS[-1]
+# The fields of a fingerprint up to format 6. Earlier files lack some of the last ones.
+_OLD_FIELDS = (
+    *("sources", "inputs", "values", "weights", "weight_seeds", "loaded", "earlier_calls"),
+    *("follows_result", "follows_training", "is_in_loop", "unchecked", "rules", "run"),
+    *("data_outline", "locations", "experiment"),
+)
 
 
 def read_fields(archive: Mapping[str, np.ndarray]) -> dict[str, Any]:
@@ -54,16 +62,38 @@ def _converted(fields: dict[str, Any]) -> dict[str, Any]:
     fields.pop("data_sums", None)
     if "callbacks" in fields:
         fields["script"] = {"callbacks": fields.pop("callbacks")}
-    if (owner := fields.get("owner")) and len(owner) > 3:
-        fields["owner"] = (*owner[:3], _converted_fingerprint(owner[3]), *owner[4:])
+    if owner := fields.get("owner"):
+        fields["owner"] = converted_owner(owner)
     return fields
 
 
-def _converted_fingerprint(stored: tuple | None) -> tuple:
+def converted_owner(owner: Sequence) -> Sequence:
+    """Returns the current fields of a `BackupOwner` from a checkpoint or a marker."""
+    if len(owner) <= 3 or (owner[3] is not None and isinstance(owner[3][0], int)):
+        return owner
+    return (*owner[:3], _converted_fingerprint(owner[3]), *owner[4:])
+
+
+def _converted_fingerprint(stored: Sequence | None) -> RunFingerprint:
+    """Keeps the hashes whose formulas are unchanged: sources, weights, rates and examples."""
     if stored is None:
-        return UNKNOWN_FINGERPRINT
+        return RunFingerprint()
     # The first files of format 4 have ten fields, without `loaded`. All later ones were appended.
-    return (*stored[:5], (), *stored[5:]) if len(stored) == 10 else stored
+    values = (*stored[:5], (), *stored[5:]) if len(stored) == 10 else stored
+    old: dict[str, Any] = {"rules": 1} | dict(zip(_OLD_FIELDS, values, strict=False))
+    kept: dict[str, Any] = {name: old[name] for name in RunFingerprint._fields if name in old}
+    named = sorted(item for item in old["values"].items() if "seed of dataset" not in item[0])
+    kept["token"] = stable_hash([sorted(old["inputs"].items()), named])
+    kept["experiment"] = Experiment()
+    if old.get("experiment"):
+        settings, batching, _, replicas, examples, *_ = old["experiment"]
+        kept["experiment"] = Experiment(
+            tuning={LEARNING_RATE: settings[LEARNING_RATE]},
+            batching={k: v for k, v in batching.items() if k.startswith("the argument")},
+            data={DATA: Data(Examples(*examples))},
+            replicas=replicas,
+        )
+    return RunFingerprint(**kept)
 
 
 def _convert_result(result: dict[str, Any]) -> None:

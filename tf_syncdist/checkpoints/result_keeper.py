@@ -1,9 +1,7 @@
 """Connects one `fit` call to what the process knows of its script; see `script_backups.py`."""
 
-from collections.abc import Mapping
 from typing import Any, NamedTuple, Protocol
 
-from tf_syncdist.checkpoints import resume_messages
 from tf_syncdist.checkpoints.backup_directory import BackupDirectory
 from tf_syncdist.checkpoints.backup_matching import CallIdentity
 from tf_syncdist.checkpoints.backup_names import BackupName
@@ -26,12 +24,6 @@ class FingerprintSource(Protocol):
     """What checkpoints need of `CallInputs`."""
 
     def fingerprint(self) -> RunFingerprint: ...
-
-    def rehash(self, stored: Mapping[int, RunFingerprint]) -> dict[int, RunFingerprint]: ...
-
-    def random_inputs(self) -> list[str]: ...
-
-    def varying_inputs(self) -> list[str]: ...
 
     def record_changed_values(self) -> None: ...
 
@@ -68,7 +60,7 @@ class ResultKeeper:
     def search(self, team: Team, is_catching_up: bool) -> FoundBackup | None:
         """Returns the checkpoint to resume from; see `JobBackups.start`."""
         follows_outdated = self._keeps_result and script_backups.has_outdated
-        return self._backups.start(team, follows_outdated, is_catching_up, self._inputs.rehash)
+        return self._backups.start(team, follows_outdated, is_catching_up)
 
     def after_search(self, restored: Checkpoint | None) -> None:
         if self._keeps_result and self._backups.match.outdated:
@@ -76,23 +68,6 @@ class ResultKeeper:
         for name in self._backups.other_results:
             self._keep(self._directory, name, is_own=False)
         self._inherit([] if restored is None else restored.earlier)
-        if restored is None:
-            self._warn_of_restart_hazards()
-
-    def _warn_of_restart_hazards(self) -> None:
-        """Says before training, rather than after a requeue, that a restart may not resume."""
-        call, hazards = self._backups.owner.fingerprint, script_backups.restart_hazards
-        if not self._keeps_result or script_backups.has_named_hazards:
-            return
-        if call.is_in_loop or not call.run.is_explicit:
-            hazards.update(dict.fromkeys(self._inputs.random_inputs(), True))
-        if not call.run.is_explicit:
-            hazards.update(dict.fromkeys(self._inputs.varying_inputs(), False))
-        # A script's only call resumes with other random data.
-        if hazards and (call.is_in_loop or call.follows_result):
-            script_backups.has_named_hazards = True
-            if self._worker is not None and self._worker.is_chief:
-                say(resume_messages.may_not_resume(hazards))
 
     def share(self, team: CheckpointTeam) -> None:
         """Completes what a restarted worker knows of the script's calls, including this one."""

@@ -1,6 +1,6 @@
 """The messages that say why a `fit` call resumes, is skipped, or trains again. No I/O."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
 from tf_syncdist.checkpoints.backup_matching import (
     ACCEPT_VARIABLE,
@@ -9,11 +9,11 @@ from tf_syncdist.checkpoints.backup_matching import (
 )
 from tf_syncdist.checkpoints.checkpoint import Checkpoint
 from tf_syncdist.checkpoints.experiment import LEARNING_RATE, RANDOM_SEED
-from tf_syncdist.checkpoints.run_fingerprint import INITIAL_WEIGHTS
-from tf_syncdist.checkpoints.run_id import RUN_ID_VARIABLE
+from tf_syncdist.checkpoints.run_fingerprint import EARLIER_CALL, INITIAL_WEIGHTS
+from tf_syncdist.cluster.common_seed import SEED_VARIABLE, text_of
 
 _MAX_NAMED_CHANGES = 4
-_REPLACED_BY_BACKUP = (INITIAL_WEIGHTS, LEARNING_RATE, RANDOM_SEED)
+_REPLACED_BY_BACKUP = (EARLIER_CALL, INITIAL_WEIGHTS, LEARNING_RATE, RANDOM_SEED)
 
 
 def position(restored: Checkpoint, epochs: int) -> str:
@@ -31,18 +31,29 @@ def position(restored: Checkpoint, epochs: int) -> str:
 
 def resized_input(restored: Checkpoint, change: str) -> str:
     return (
-        f"the size of the training data has changed ({change or 'on worker 0'}), so training "
-        f"continues after the last complete epoch: epoch {restored.epoch + 1} starts again with "
-        f"the new data. The weights keep the {restored.step} step(s) that it had already taken"
+        f"the training input has changed ({change or 'on worker 0'}), so training continues after "
+        f"the last complete epoch: epoch {restored.epoch + 1} starts again. The weights keep the "
+        f"{restored.step} step(s) that it had already taken"
+    )
+
+
+def other_order(place: str, job_seeds: Sequence[int]) -> str:
+    return (
+        f"The backup {place} is from the middle of an epoch, and the script has shuffled its "
+        "examples differently this time. Nothing was trained or deleted. Run it again with the "
+        f"backup's seed, {SEED_VARIABLE}={text_of(job_seeds)}, on all workers, or set "
+        f"{ACCEPT_VARIABLE}=1 to repeat that epoch."
     )
 
 
 def unchecked(restored: Checkpoint, call: BackupOwner) -> str:
     """Says which changes the job would not have noticed."""
     stored = None if restored.owner is None else BackupOwner.parse(restored.owner)
-    if stored and stored.fingerprint.is_known:
+    if stored and stored.fingerprint.is_complete:
         always = "the contents of input files, installed packages or environment variables"
         changes = ", ".join([*call.fingerprint.unchecked, always])
+    elif stored and stored.fingerprint.is_known:
+        changes = "configuration files, environment variables or the contents of input files"
     else:
         changes = "the script's code, most of its data, or the contents of input files"
     return (
@@ -58,20 +69,42 @@ def unknown_call(directory: str) -> str:
     )
 
 
-def other_experiment(found: BackupMatch, place: str) -> str:
+def other_experiment(
+    found: BackupMatch, stored: BackupOwner, call: BackupOwner, place: str, seed: str
+) -> str:
+    """`seed` is the backup's value of `SEED_VARIABLE`, unless this job has it too."""
+    theirs, own = stored.fingerprint, call.fingerprint
+    state = "a completed" if stored.has_result else "an unfinished"
+    origin = f"The backup {place} is from {state} training of another experiment"
+    if set(found.changes) <= set(theirs.sources):
+        why = "no `fit` call matches it" if theirs.is_complete else "an earlier version wrote it"
+        origin = f"The backup {place} cannot be checked against the edited script, because {why}"
+    text = f"{origin} ({_listed(found.changes)}). Nothing was trained or deleted."
+    if seed:
+        text += (
+            " If the script splits or draws at random, run it again with the backup's seed, "
+            f"{SEED_VARIABLE}={seed}, on all workers."
+        )
+    elif not own.changed_sources(theirs) and own.experiment.has_other_examples(theirs.experiment):
+        text += (
+            " The script is unchanged, so its files have changed, or it splits them with a "
+            "generator that has no seed, such as `np.random.default_rng()`."
+        )
     return (
-        f"The backup {place} is from an unfinished training of another experiment "
-        f"({_listed(found.changes)}). Nothing was trained or deleted. Use another directory for "
-        f"this experiment, or set {ACCEPT_VARIABLE}=1 to continue that training."
+        f"{text} Use another directory for a new experiment, or set {ACCEPT_VARIABLE}=1 to "
+        "continue that training despite the change."
     )
 
 
-def despite_changes(found: BackupMatch, call: BackupOwner, is_complete: bool) -> str:
+def despite_changes(
+    found: BackupMatch, call: BackupOwner, is_complete: bool, scales_rates: bool
+) -> str:
     """Says which of the changes take effect."""
     run = call.fingerprint.run.name if found.is_of_run else ""
     why = f" because it has the same run ID, {run!r}" if run else ""
     text = f"using the backup of an earlier run{why} ({_listed(found.changes)})."
-    replaced = [name for name in found.edits if is_complete or name in _REPLACED_BY_BACKUP]
+    ignored = {*_REPLACED_BY_BACKUP} - {LEARNING_RATE if scales_rates else ""}
+    replaced = [name for name in found.edits if is_complete or name in ignored]
     if applied := [name for name in found.edits if name not in replaced]:
         text += f" These changes take effect from now on: {', '.join(applied)}."
     if replaced:
@@ -79,32 +112,14 @@ def despite_changes(found: BackupMatch, call: BackupOwner, is_complete: bool) ->
     return text if found.edits else f"{text} The model, its training and its data are the same"
 
 
-def may_not_resume(hazards: Mapping[str, bool]) -> str:
-    """`hazards` maps each reason to whether a seed removes it."""
-    fixes = {
-        True: "Seed whatever determines the data or the hyperparameters",
-        False: f"Set {RUN_ID_VARIABLE} to the same value in every start of this run",
-    }
-    return (
-        "a restart of this script may not resume, because "
-        f"{', and '.join([*hazards][:_MAX_NAMED_CHANGES])}. "
-        + ". ".join(fix for is_random, fix in fixes.items() if is_random in hazards.values())
-    )
-
-
-def outdated(found: BackupMatch, place: str) -> str:
-    changes, count = found.changes, len(found.outdated)
-    of_id = (
-        "The run ID is the same, but the backup may belong to another fold, trial or command"
-        if found.is_of_run
-        else f"If a scheduler restarts the script, set {RUN_ID_VARIABLE}"
-    )
+def outdated(found: BackupMatch, place: str, seed: str) -> str:
+    count = len(found.outdated)
     others = f" and {count - 1} more" if count > 1 else ""
+    fix = f"run the script with {SEED_VARIABLE}={seed}, or " if seed else ""
     return (
-        f"the backup is outdated ({_listed(changes)}), so this `fit` call and the later ones train "
-        f"again. Setting {place}{others} aside. If the change does not affect training, run the "
-        f"script with {ACCEPT_VARIABLE}=1 instead; if it is random, give the script a seed. "
-        f"{of_id}"
+        f"the backup is outdated, because it is of another trial ({_listed(found.changes)}), so "
+        f"this `fit` call and the later ones train. Setting {place}{others} aside. To repeat the "
+        f"trials of a random search, {fix}seed its sampler"
     )
 
 

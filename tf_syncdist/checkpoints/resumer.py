@@ -9,12 +9,15 @@ from typing import Any
 
 from tf_syncdist.checkpoints import input_settings, resume_messages
 from tf_syncdist.checkpoints.backup_matching import BackupOwner
+from tf_syncdist.checkpoints.backup_search import accepts_outdated
 from tf_syncdist.checkpoints.checkpoint import Checkpoint
 from tf_syncdist.checkpoints.checkpoint_store import CheckpointStore
 from tf_syncdist.checkpoints.participants import Participant
+from tf_syncdist.checkpoints.run_fingerprint import RunFingerprint
 from tf_syncdist.checkpoints.trainee import SavedResult, Setting, TrainingInput
 from tf_syncdist.checkpoints.training_state import ScriptState, TrainingState
 from tf_syncdist.checkpoints.worker_state import WorkerState
+from tf_syncdist.cluster import departures
 from tf_syncdist.tf_internals import variables
 from tf_syncdist.worker.membership import say
 
@@ -37,11 +40,24 @@ class Resumer:
         self._setting, self._participant = setting, participant
         self._state, self._trainee, self._store = state, state.trainee, store
         self._place = ""
-        self._is_within_epoch = False
+        self._is_within_epoch = self._scales_rates = False
+        # The call that has written the checkpoint.
+        self._stored = RunFingerprint()
 
     def load(self) -> None:
         with self._store.opening():
             self.checkpoint, self._place = self._participant.load(self._store)
+        if self.checkpoint is not None and self.checkpoint.owner is not None:
+            self._stored = BackupOwner.parse(self.checkpoint.owner).fingerprint
+            self._scale_rates(self.checkpoint)
+
+    def resized(self, settings: input_settings.Settings) -> str:
+        """Describes why the checkpoint's position does not apply to the input, or returns ""."""
+        if self.checkpoint is None:
+            return ""
+        has_other_replicas = self._own.experiment.has_other_replicas(self._stored.experiment)
+        change = input_settings.resized(self.checkpoint.settings, settings, has_other_replicas)
+        return change or self._has_other_order * "the examples have another order"
 
     def restore_variables(self, epochs: int, data: TrainingInput) -> None:
         """Restores the model and its optimizers, or raises a `BackupError` if they do not match."""
@@ -134,6 +150,32 @@ class Resumer:
         if state is not None:
             state.restore(checkpoint, is_within_epoch=False)
 
+    @property
+    def _own(self) -> RunFingerprint:
+        return self._store.backups.owner.fingerprint
+
+    @property
+    def _has_other_order(self) -> bool:
+        """Whether the interrupted epoch has trained on other examples than this run would skip."""
+        is_interrupted = self.checkpoint is not None and self.checkpoint.step > 0
+        # A retry finds a `PyDataset` as the failed call has shuffled it.
+        is_interrupted &= not self._store.backups.is_retry
+        return is_interrupted and self._own.experiment.has_other_order(self._stored.experiment)
+
+    def _scale_rates(self, checkpoint: Checkpoint) -> None:
+        """Scales the stored learning rates as the script has scaled its initial ones."""
+        if factors := self._own.experiment.rate_factors(self._stored.experiment):
+            pairs = zip(checkpoint.rates, factors, strict=False)
+            self.checkpoint = dataclasses.replace(checkpoint, rates=[r * f for r, f in pairs])
+            self._scales_rates = True
+
+    def _repeats_epoch(self, checkpoint: Checkpoint, data: TrainingInput) -> bool:
+        """Returns whether an interrupted epoch starts again, because its data has another size."""
+        # The workers have agreed on the start of the order, by what worker 0 knew before `fit`.
+        start = None if data.order is None else data.order.start
+        is_resized = bool(self.resized(data.settings))
+        return bool(checkpoint.step) and (is_resized if start is None else not start[1])
+
     def _worker_state(self, checkpoint: Checkpoint) -> WorkerState | None:
         outside = self._state.outside_variables
         return self._participant.worker_state(self._trainee, checkpoint.optimizers, outside)
@@ -152,8 +194,13 @@ class Resumer:
                 "separate directory for each training, or delete the file to start from the "
                 "beginning."
             )
+        may_ask_for_seed = not (departures.is_collected() or accepts_outdated())
+        if may_ask_for_seed and data.order is not None and self._has_other_order:
+            if self._own.has_other_job_seeds(self._stored):
+                return resume_messages.other_order(self._place, self._stored.job_seeds)
         # The other workers may have inputs of their own.
-        if checkpoint.step and self._participant.is_chief and not _repeats_epoch(checkpoint, data):
+        continues_epoch = checkpoint.step and not self._repeats_epoch(checkpoint, data)
+        if continues_epoch and self._participant.is_chief:
             if difference := input_settings.changed(checkpoint.settings, data.settings):
                 return (
                     f"The backup {self._place} is from the middle of an epoch, and {difference}. "
@@ -174,30 +221,21 @@ class Resumer:
             variable.assign(value)
 
     def _announce(self, checkpoint: Checkpoint, epochs: int, data: TrainingInput) -> None:
-        repeats_epoch = _repeats_epoch(checkpoint, data) and not checkpoint.is_past(epochs)
+        repeats_epoch = self._repeats_epoch(checkpoint, data) and not checkpoint.is_past(epochs)
         start = dataclasses.replace(checkpoint, step=0) if repeats_epoch else checkpoint
         say(f"{resume_messages.position(start, epochs)} from {self._place}")
         backups, directory = self._store.backups, self._store.directory.path
         if checkpoint.owner is None:
             say(resume_messages.unknown_call(directory))
         if backups.match.changes:
-            is_complete = checkpoint.epoch >= epochs
-            say(resume_messages.despite_changes(backups.match, backups.owner, is_complete))
+            state = (checkpoint.epoch >= epochs, self._scales_rates)
+            say(resume_messages.despite_changes(backups.match, backups.owner, *state))
         elif not backups.is_retry:
             self._participant.say_once(resume_messages.unchecked(checkpoint, backups.owner))
         if repeats_epoch:
-            change = input_settings.resized(checkpoint.settings, data.settings)
-            say(resume_messages.resized_input(checkpoint, change))
+            say(resume_messages.resized_input(checkpoint, self.resized(data.settings)))
         elif difference := input_settings.changed(checkpoint.settings, data.settings):
             say(f"{difference}, so the result will differ from that of the original training")
-
-
-def _repeats_epoch(checkpoint: Checkpoint, data: TrainingInput) -> bool:
-    """Returns whether an interrupted epoch starts again, because its data has another size."""
-    # The workers have agreed on the start of the order, by what worker 0 knew before `fit` began.
-    start = None if data.order is None else data.order.start
-    is_resized = bool(input_settings.resized(checkpoint.settings, data.settings))
-    return bool(checkpoint.step) and (is_resized if start is None else not start[1])
 
 
 def _warn_of_missing_workers(checkpoint: Checkpoint) -> None:

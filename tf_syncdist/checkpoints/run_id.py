@@ -5,8 +5,7 @@ import secrets
 from collections.abc import Mapping
 from typing import NamedTuple
 
-RUN_ID_VARIABLE = "TF_SYNCDIST_RUN_ID"
-"""Environment variable with any text that is the same in all starts of one run."""
+from tf_syncdist.cluster.common_seed import RUN_ID_VARIABLE
 
 
 class RunId(NamedTuple):

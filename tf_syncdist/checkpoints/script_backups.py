@@ -20,6 +20,7 @@ from tf_syncdist.checkpoints.storage import locations
 from tf_syncdist.cluster import departures, result_list
 from tf_syncdist.cluster.departures import Ending
 from tf_syncdist.cluster.result_list import ListedResult
+from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.worker.membership import say
 from tf_syncdist.worker.result_file import BUDGET_VARIABLE, budget_bytes
 from tf_syncdist.worker.script_ending import last_line
@@ -72,15 +73,12 @@ class ScriptBackups:
         has_calls_without_backup: Whether one of them had no `BackupAndRestore`.
         has_trained: Whether one of them was trained, rather than restored.
         has_outdated: Whether a call has found its backup outdated.
-        restart_hazards: Why a restart may not resume; see `resume_messages.may_not_resume`.
-        has_named_hazards: Whether the user has been warned of those.
     """
 
     def __init__(self) -> None:
         self.calls: set[int] = set()
         self.has_results = self.has_calls_without_backup = False
-        self.has_trained = self.has_outdated = self.has_named_hazards = False
-        self.restart_hazards: dict[str, bool] = {}
+        self.has_trained = self.has_outdated = False
         self._histories: dict[str, DirectoryHistory] = collections.defaultdict(DirectoryHistory)
         self._kept: dict[int, KeptResult] = {}
         self._worker: Worker | None = None
@@ -166,7 +164,8 @@ class ScriptBackups:
         elif results and (has_succeeded := _outcome(worker)) is not None:
             message = self._clean_up(results, has_succeeded)
             if message and end.is_chief:
-                say(f"{_REASONS[end.ending]}; {message}")
+                reason = _LACKS_EXAMPLES if end.ending is Ending.RETURNED else _UNKNOWN_SUCCESS
+                say(f"{reason}; {message}")
 
     def _hand_over(self, worker: Worker, results: list[KeptResult]) -> None:
         """Leaves the results in a state that is safe even if the launcher's cleanup fails."""
@@ -189,18 +188,13 @@ class ScriptBackups:
         return training not in {*history.unclear, *(name.training for name in history.set_aside)}
 
 
-_UNKNOWN_STATUS = "without the launcher, the job cannot see this script's exit status"
-_REASONS = {
-    Ending.RETURNED: "another worker has failed after its last step",
-    Ending.RAISED: "the script has raised an exception",
-    Ending.EXITED: _UNKNOWN_STATUS,
-    Ending.EXITED_AFTER_FAILED_FIT: _UNKNOWN_STATUS,
-}
+_LACKS_EXAMPLES = "a worker has failed, and training has left out its examples"
+_UNKNOWN_SUCCESS = "without the launcher, the job cannot tell whether `sys.exit` means a success"
 
 
 def _must_resume(ending: Ending) -> bool:
-    has_failed = ending in (Ending.RAISED, Ending.EXITED_AFTER_FAILED_FIT)
-    return ending is Ending.INTERRUPTED or (has_failed and departures.will_restart())
+    """Returns whether this worker's script is known to have failed."""
+    return ending in (Ending.INTERRUPTED, Ending.RAISED) or last_line.fault == pb.SCRIPT_ERROR
 
 
 def _outcome(worker: Worker) -> bool | None:
@@ -213,11 +207,14 @@ def _outcome(worker: Worker) -> bool | None:
     member.is_exiting = True
     member.close(stays_for_chief=not end.is_chief)
     if end.is_chief:
-        return not member.leaving.has_failed_peer
+        if member.leaving.lacks_examples:
+            return False
+        return None if member.leaving.has_failed_peer else True
     if worker.session.job_state.has_script_ended:
-        return end.ending is not Ending.RAISED
+        return True
     # The chief may have succeeded without saying so, and this copy would outlive its own.
-    return False if member.leaving.has_chief_survived or end.ending is Ending.RAISED else None
+    has_chief_failed = worker.session.job_state.faults.get(0) in (pb.SCRIPT_ERROR, pb.FAILING_EXIT)
+    return False if member.leaving.has_chief_survived and not has_chief_failed else None
 
 
 script_backups = ScriptBackups()

@@ -3,6 +3,8 @@
 Programs shuffle and split their data before they create a strategy, and workers divide the data by
 position. So importing this package seeds the generators of Python, NumPy, torch and TensorFlow's
 eager operations, in whichever order the imports come. A seed that the program has set is kept.
+
+A process without peers is seeded too, so that a backup can record how to repeat its random choices.
 """
 
 import array
@@ -10,6 +12,8 @@ import importlib.util
 import multiprocessing
 import os
 import random
+import re
+import secrets
 import struct
 import sys
 from collections.abc import Callable, Mapping, Sequence
@@ -18,11 +22,18 @@ from types import ModuleType
 from typing import Any
 
 from tf_syncdist.cluster.roles import JOIN_VARIABLE, is_child_of_worker, role_of
+from tf_syncdist.cluster.twister_origin import has_short_key
 from tf_syncdist.errors import ClusterConfigError
 from tf_syncdist.hashing import stable_hash
 
 SEED_VARIABLE = "TF_SYNCDIST_SEED"
 """Environment variable with the seed of one start of a job: any text, the same on all workers."""
+
+RUN_ID_VARIABLE = "TF_SYNCDIST_RUN_ID"
+"""Environment variable with any text that is the same in all starts of one run.
+
+Without `SEED_VARIABLE`, it seeds the generators, so that a scheduler's restart repeats their draws.
+"""
 
 LIMIT = 2**31 - 1
 """Seeds are smaller than this, because TensorFlow reduces larger ones modulo this number."""
@@ -31,6 +42,7 @@ LIMIT = 2**31 - 1
 _BLOCK = 624
 # Limits the search in `follows`. A generator that has advanced further counts as the program's.
 _MAX_BLOCKS = 1000
+_REPLAY = re.compile(r"resume((?:-[0-9]{1,10})+)")
 
 
 def _words_of(normal: float | None) -> tuple[int, ...]:
@@ -88,6 +100,11 @@ class PythonGenerator:
         """
         return False
 
+    @property
+    def stems_from_seed(self) -> bool:
+        """Like `is_seeded`, but also after some draws. It is slower."""
+        return has_short_key(self.get_state())
+
     def seed(self, seed: int) -> None:
         """Seeds the generator on behalf of a program that has set no seed."""
         self._last_seed = seed
@@ -138,6 +155,12 @@ class NumpyGenerator(PythonGenerator):
         *words, position = self.get_sequence()
         return position == _BLOCK and words[0] != 2**31
 
+    @property
+    def stems_from_seed(self) -> bool:
+        # Only the generator that NumPy creates at its import keeps a seed sequence.
+        is_replaced = self._random.get_bit_generator().seed_seq is None
+        return is_replaced and (self.get_state()[0] != 2**31 or super().stems_from_seed)
+
     def _twin(self, seed: int) -> random.Random:
         _, words, position, *_ = self._random.RandomState(seed).get_state()
         twin = random.Random()
@@ -165,6 +188,10 @@ class TorchGenerator(PythonGenerator):
     def is_seeded(self) -> bool:
         # torch takes 64 bits from the operating system; a program's seed is smaller.
         return self._random.initial_seed() < 2**32
+
+    @property
+    def stems_from_seed(self) -> bool:
+        return self.is_seeded
 
     def seed(self, seed: int) -> None:
         self._last_seed = seed
@@ -202,7 +229,24 @@ def seed_of(environment: Mapping[str, str]) -> int | None:
     may_meet = environment.get(SEED_VARIABLE) and (role.workers or environment.get(JOIN_VARIABLE))
     if role.is_aggregator or (role.num_workers < 2 and not may_meet):
         return None
-    text = environment.get(SEED_VARIABLE) or " ".join(role.service_addresses)
+    return _first_seed(environment, " ".join(role.service_addresses))
+
+
+def text_of(history: Sequence[int]) -> str:
+    """Returns the value of `SEED_VARIABLE` that repeats a `CommonSeed.history`."""
+    return "-".join(["resume", *map(str, history)])
+
+
+def replayed_seeds(environment: Mapping[str, str]) -> list[int]:
+    """Returns the history that `SEED_VARIABLE` names; nothing if it is any other text."""
+    match = _REPLAY.fullmatch(environment.get(SEED_VARIABLE, "").strip())
+    return [int(number) % LIMIT for number in match[1].split("-")[1:]] if match else []
+
+
+def _first_seed(environment: Mapping[str, str], default: str) -> int:
+    if replayed := replayed_seeds(environment):
+        return replayed[0]
+    text = environment.get(SEED_VARIABLE) or environment.get(RUN_ID_VARIABLE) or default
     return stable_hash([text]) % LIMIT
 
 
@@ -211,11 +255,13 @@ class CommonSeed:
 
     Attributes:
         seed: The common seed; `None` while this process is not known to be a worker.
+        history: The seeds that the generators have had: that of the import, and any of `renew`.
         factories: By the name of a module, what creates its generator once it has been imported.
     """
 
     def __init__(self) -> None:
         self.seed: int | None = None
+        self.history: list[int] = []
         self.factories: dict[str, Callable[[], PythonGenerator]] = {
             "random": PythonGenerator,
             "numpy": NumpyGenerator,
@@ -237,17 +283,17 @@ class CommonSeed:
         return [self._generator(name) for name in ("random", "numpy")]
 
     def begin(self, environment: Mapping[str, str]) -> None:
-        """Seeds the generators of a worker, each one as soon as its module is imported."""
+        """Seeds the generators, each one as soon as its module is imported."""
         self.seed = seed_of(environment)
+        first = _first_seed(environment, secrets.token_hex()) if self.seed is None else self.seed
+        self.history = [first]
         self._at_import = (os.getpid(), random.getstate())
-        if self.seed is None:
-            return
         # A program that has seeded NumPy has presumably seeded Python's generator as well.
         is_seeded = "numpy" in sys.modules and self._generator("numpy").is_seeded
         for name in self.factories:
             if not sys.modules.get(name):
                 self._awaited.add(name)
-            elif name != "random" or not is_seeded:
+            elif name != "random" or not is_seeded or self.seed is None:
                 self._seed_generator(name)
         sys.meta_path.insert(0, self)
 
@@ -295,16 +341,19 @@ class CommonSeed:
 
         Otherwise, every job on a cluster would start from the same initial weights.
         """
-        if self.seed is not None and os.environ.get(SEED_VARIABLE):
+        replayed = replayed_seeds(os.environ)[len(self.history) :]
+        if self.seed is not None and os.environ.get(SEED_VARIABLE) and not replayed:
             return
-        before, self.seed = self.seed, seed % LIMIT
+        before, self.seed = self.seed, replayed[0] if replayed else seed % LIMIT
+        run = "" if replayed else os.environ.get(RUN_ID_VARIABLE)
+        self.history.append(stable_hash([run, len(self.history)]) % LIMIT if run else self.seed)
         if before is None:
             # The program has its own cluster resolver, and may have seeded the others by now.
             self._seed_generator("tensorflow")
             return
         for generator in self.generators:
             if generator.follows_last_seed():
-                generator.seed(self.seed)
+                generator.seed(self.history[-1])
 
     def _generator(self, name: str) -> PythonGenerator:
         if name not in self._generators:
@@ -313,8 +362,10 @@ class CommonSeed:
 
     def _seed_generator(self, name: str) -> None:
         generator = self._generator(name)
-        if self.seed is not None and not generator.is_seeded:
-            generator.seed(self.seed)
+        # Without peers, the script's own numbers matter more than a common seed.
+        is_seeded = generator.stems_from_seed if self.seed is None else generator.is_seeded
+        if not is_seeded:
+            generator.seed(self.history[-1])
 
 
 common_seed = CommonSeed()
@@ -322,7 +373,7 @@ common_seed = CommonSeed()
 
 
 def begin() -> None:
-    """Seeds the generators of this process if it is a worker of a multi-worker job."""
+    """Seeds the generators of this process, unless it only serves a worker."""
     command = sys.orig_argv
     # The service and the other tools of this package are not workers, although worker 0 may start
     # them. Neither are processes that load data for a worker; they must draw different numbers.

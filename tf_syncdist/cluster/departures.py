@@ -116,6 +116,7 @@ class Departure:
         checkpoint: The path of the latest checkpoint that it has written.
         checkpoint_position: The epoch and the step at which that checkpoint resumes.
         chiefs: The workers that it has seen become the chief.
+        seed: The seed of its backup, if the whole job must start again with that.
     """
 
     step: int = 0
@@ -139,12 +140,13 @@ class Departure:
     checkpoint: str = ""
     checkpoint_position: str = ""
     chiefs: list[int] = dataclasses.field(default_factory=list)
+    seed: str = ""
 
 
 _recorded: dict[str, Any] = {}
 _lock = threading.RLock()
 # The fields that outlive a strategy's job.
-_OF_SCRIPT = {"saved", "has_nan", "left_out", "checkpoint", "checkpoint_position", "chiefs"}
+_OF_SCRIPT = {"saved", "has_nan", "left_out", "checkpoint", "checkpoint_position", "chiefs", "seed"}
 
 
 def is_collected() -> bool:

@@ -2,8 +2,8 @@
 
 Creating a strategy installs `PATCHES`. For models of other strategies, and for none, they call the
 original; the exceptions are saving, `misplaced_calls.py`, and the iterator of `OneDeviceStrategy`.
-`IMPORT_PATCHES` are installed earlier, when a worker of a multi-worker job imports
-TensorFlow; a single worker gets those of `resources.py` with its strategy.
+`IMPORT_PATCHES` are installed earlier, as soon as a script has imported both this package and
+TensorFlow.
 
 Two other changes are not functions: `Model.stop_training` becomes a descriptor (see
 `StopTraining`), and `warnings.showwarning` is wrapped (see `common_warnings.py`). Replacements that
@@ -15,8 +15,8 @@ Permanent:
 * `patches.py`, `Model.stop_training`: see above.
 * `logging.getLogger("tf_syncdist")`: it has a handler and does not propagate, so that each message
   appears once.
-* `random`, `numpy.random`, `sys.meta_path`: workers share these seeds and those of TensorFlow and
-  torch; a finder seeds modules that are imported later.
+* `random`, `numpy.random`, `sys.meta_path`: these generators and those of TensorFlow and torch get
+  the job's seed; a finder seeds modules that are imported later.
 * `GRPC_ENABLE_FORK_SUPPORT`: 0 unless it is set, because gRPC would log at every fork.
 * `os.register_at_fork`: a child drops the worker's signal handlers and its link to the aggregator.
 * `atexit`: handlers leave the job, show held warnings and end input threads.

@@ -135,9 +135,9 @@ class ResumableFit(keras.callbacks.Callback):
         self.set_model(model)
         trainee, arguments = TrainedModel(model, call), {} if call is None else call.arguments
         replicas = model.distribute_strategy.num_replicas_in_sync
-        sketch = None if call is None else call.sketch
+        sketch, rates = None if call is None else call.sketch, trainee.learning_rates()
         inputs = CallInputs(
-            [model], arguments, trainee.callbacks(), replicas=replicas, sketch=sketch
+            [model], arguments, trainee.callbacks(), replicas=replicas, sketch=sketch, rates=rates
         )
         described = CallDescription(_identity_of(model, call), arguments.get("epochs", 1), inputs)
         self._state = TrainingState(setting, trainee) if result is None else result.state

@@ -164,9 +164,9 @@ class ResumableLoop:
             has_state = callback_state.has_state(self._tracked.callbacks())
             result.callbacks.begin(fit.start.is_late and has_state)
             arguments = {"x": dataset, "epochs": count}
-            replicas, sketch = self._strategy.num_replicas_in_sync, loop_inputs(dataset).sketch
+            replicas, rates = self._strategy.num_replicas_in_sync, self._tracked.learning_rates()
             inputs = CallInputs(
-                self._tracked.callbacks(), arguments, is_loop=True, replicas=replicas, sketch=sketch
+                self._tracked.callbacks(), arguments, is_loop=True, replicas=replicas, rates=rates
             )
             call = CallDescription(identity, count, inputs)
             checkpointer = Checkpointer(self._options, setting, result.state, call, fit, result)

@@ -44,10 +44,11 @@ class Leaving:
     Attributes:
         has_chief_survived: Whether worker 0 had finished its script, or was still running it.
         has_failed_peer: Whether a worker of the last step has not finished its script.
+        lacks_examples: Whether the job has failed because a lost worker's examples are missing.
     """
 
     def __init__(self, role: ClusterRole, session: Session, warn: Callable[[str], None]) -> None:
-        self.has_chief_survived = self.has_failed_peer = False
+        self.has_chief_survived = self.has_failed_peer = self.lacks_examples = False
         self._role, self._session, self._warn = role, session, warn
         self._final_members: list[str] = []
 
@@ -143,8 +144,9 @@ class Leaving:
         # The job must fail even if the aggregator has exited.
         with contextlib.suppress(ServiceError):
             counts = self._session.report().examples if job.faults else ()
-        needed = self._session.final_members() | self._missed_workers(counts)
-        causes = job_status.failures(job, needed, is_cut_short)
+        missed = self._missed_workers(counts)
+        causes = job_status.failures(job, self._session.final_members() | missed, is_cut_short)
+        self.lacks_examples = bool(causes and (missed or is_cut_short))
         # A status that the script has chosen tells more, unless it would cause restarts.
         if causes and last_line.fault != pb.SCRIPT_ERROR:
             self._fail_job("; ".join(causes))

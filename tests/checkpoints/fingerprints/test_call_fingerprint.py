@@ -6,7 +6,6 @@ import functools
 import importlib.util
 import os
 import sys
-import time
 import uuid
 
 import keras
@@ -16,7 +15,7 @@ import pytest
 import scipy.sparse
 import tensorflow as tf
 
-from tf_syncdist.checkpoints.fingerprints import call_fingerprint, restart_hazards, running_code
+from tf_syncdist.checkpoints.fingerprints import call_fingerprint, running_code
 from tf_syncdist.checkpoints.fingerprints.array_hashes import checksum
 from tf_syncdist.checkpoints.fingerprints.call_fingerprint import CallInputs
 from tf_syncdist.checkpoints.script_backups import ScriptBackups
@@ -30,7 +29,7 @@ def _no_earlier_calls(monkeypatch):
     monkeypatch.setattr(call_fingerprint, "_changed_by_training", set())
     monkeypatch.setattr(call_fingerprint, "script_backups", ScriptBackups())
     # An earlier test in this process may have seeded `random`, from which Keras then draws.
-    monkeypatch.setattr(call_fingerprint, "_other_seeds", dict)
+    monkeypatch.setattr(call_fingerprint, "_global_seeds", dict)
 
 
 def inputs_of(layer=None, model=None, optimizer="sgd", loss="mse", callbacks=(), **arguments):
@@ -40,7 +39,7 @@ def inputs_of(layer=None, model=None, optimizer="sgd", loss="mse", callbacks=(),
 
 
 def changes(first, second):
-    return inputs_of(**second).fingerprint().changed_inputs(inputs_of(**first).fingerprint())
+    return inputs_of(**second).fingerprint().changes(inputs_of(**first).fingerprint())
 
 
 def one_value(value):
@@ -73,13 +72,12 @@ class Warmup(keras.optimizers.schedules.LearningRateSchedule):
 
 
 class Anneal(callbacks.Callback):
-    def __init__(self, peak, folder="logs"):
+    def __init__(self, peak):
         super().__init__()
-        self.peak, self.deadline, self.folder = peak, time.time() + 60, folder
+        self.peak = peak
 
     def on_epoch_begin(self, epoch, logs=None):
         self.model.optimizer.learning_rate = self.peak
-        self.model.stop_training = time.time() > self.deadline and bool(self.folder)
 
 
 class Batches(keras.utils.PyDataset):
@@ -156,7 +154,7 @@ CASES = {
     "a sparse matrix": lambda v: {"x": scipy.sparse.csc_matrix(one_value(v))},
     "ragged": lambda v: {"x": tf.ragged.constant([[1] * v, [1] * (3 - v)])},
     "sample weights": lambda v: {"sample_weight": one_value(v)[:, 2]},
-    "an argument": lambda v: {"validation_freq": v},
+    "an argument": lambda v: {"class_weight": {0: v}},
     "a dataset's tensor": lambda v: {"x": Dataset.from_tensor_slices(one_value(v)).shuffle(9)},
     "take": lambda v: {"x": Dataset.range(9).cache().take(v).prefetch(2)},
     "filter": lambda v: {"x": Dataset.range(9).filter(lambda n: n > v)},
@@ -181,14 +179,8 @@ CASES = {
     "a custom layer": lambda v: {"layer": Scaled(Config(v, str(uuid.uuid4())))},
     "a custom schedule": lambda v: {"optimizer": keras.optimizers.Adam(Warmup(v))},
     "a loss weight": lambda v: {"loss": weighted(v)},
-    "a built-in callback": lambda v: {"callbacks": [callbacks.EarlyStopping(patience=v)]},
+    "a built-in callback": lambda v: {"callbacks": [callbacks.ReduceLROnPlateau(factor=0.1 * v)]},
     "a custom callback": lambda v: {"callbacks": [Anneal(v)]},
-    "a numbered mode": lambda v: {"callbacks": [Anneal(1, f"step_{v}")]},
-    "a long mode": lambda v: {"callbacks": [Anneal(1, f"cosine_with_{v}_restarts")]},
-    "a path that a callback reads": lambda v: {"callbacks": [Anneal(1, f"plans/{v}.json")]},
-    "a monitor": lambda v: {
-        "callbacks": [callbacks.ModelCheckpoint(f"{uuid.uuid4()}.keras", f"top_{v}")]
-    },
     "a text field that a helper reads": lambda v: {
         "callbacks": [from_helper(Config(1, f"step_{v}"))]
     },
@@ -199,8 +191,8 @@ CASES = {
 @pytest.mark.parametrize("case", CASES.values(), ids=CASES)
 def test_only_another_value_changes_the_fingerprint(case):
     first, same, other = (inputs_of(**case(value)).fingerprint() for value in (1, 1, 2))
-    assert same.changed_inputs(first) == [] and not first.unchecked
-    assert other.changed_inputs(first)
+    assert same.changes(first) == [] and not first.unchecked
+    assert other.changes(first)
 
 
 def test_pretrained_weights_count_in_a_script_without_a_seed():
@@ -216,9 +208,9 @@ def test_pretrained_weights_count_in_a_script_without_a_seed():
         return inputs_of(model=model).fingerprint()
 
     stored = fingerprint(X)
-    assert fingerprint(X).changed_start(stored) == []
-    assert fingerprint(one_value(1)).changed_start(stored) == ["the initial weights"]
-    assert fingerprint(None).changed_start(stored) == ["the initial weights"]
+    assert fingerprint(X).changes(stored) == []
+    assert fingerprint(one_value(1)).changes(stored) == ["the initial weights"]
+    assert fingerprint(None).changes(stored) == ["the initial weights"]
 
 
 def test_callbacks_that_only_report_do_not_count():
@@ -250,7 +242,7 @@ def test_a_variable_that_training_changes_is_no_setting_of_later_calls():
     as_if_restored = first.fingerprint()
     rates.append(0.1)
     first.record_changed_values()
-    assert as_if_restored.changed_inputs(inputs_of(**arguments).fingerprint()) == []
+    assert as_if_restored.changes(inputs_of(**arguments).fingerprint()) == []
 
 
 @pytest.mark.parametrize("shape", [(3_000_000,), (2, 1_500_000), (1500, 1000)])
@@ -282,14 +274,13 @@ def filled(folder, suffix):
 def test_a_folder_needs_no_seed(suffix, tmp_path):
     def fingerprint(name="data", **options):
         data = FOLDERS[suffix](filled(tmp_path / name, suffix), **options)
-        return inputs_of(x=data.repeat().take(9), validation_data=data.take(1)).fingerprint()
+        return inputs_of(x=data.repeat().take(9), validation_data=data).fingerprint()
 
     first, same, moved = fingerprint(), fingerprint(), fingerprint("moved")
-    assert same.changed_inputs(first) == [] and same.token == first.token
-    assert moved.changed_inputs(first) and moved.data_outline == first.data_outline != 0
-    assert fingerprint(seed=1).changed_inputs(fingerprint(seed=2))
+    assert same.changes(first) == moved.changes(first) == [] and same.token == first.token
+    assert same.experiment.has_other_order(first.experiment) == (suffix != "bin")
     (tmp_path / "data" / "0" / f"new.{suffix}").touch()
-    assert fingerprint().changed_inputs(first) and fingerprint().data_outline != first.data_outline
+    assert fingerprint().changes(first)
 
 
 def test_a_shuffled_time_series_needs_no_seed():
@@ -301,41 +292,11 @@ def test_a_shuffled_time_series_needs_no_seed():
     assert changes(windows(1), windows(1)) == [] != changes(windows(1), windows(2))
 
 
-def test_the_labels_and_the_split_of_a_shuffled_folder_count(tmp_path, monkeypatch):
-    monkeypatch.setattr(call_fingerprint.eager_seeds, "global_seed", lambda: None)
+def test_the_labels_and_the_split_of_a_shuffled_folder_count(tmp_path):
     read = functools.partial(FOLDERS["png"], filled(tmp_path, "png"), batch_size=2)
     assert changes({"x": read([0, 1] * 10)}, {"x": read([1, 0] * 10)})
     first, second = (inputs_of(x=read(seed=seed).skip(2)) for seed in (500_000, 500_001))
-    assert first.fingerprint().changed_inputs(second.fingerprint())
-    assert "splits a dataset" in first.random_inputs()[-1]
-
-
-@pytest.mark.parametrize("name", [uuid.uuid4, time.time, lambda: time.strftime("%Y%m%d-%H%M")])
-def test_a_name_that_differs_in_each_start_is_predicted(name):
-    inputs = inputs_of(
-        callbacks=[Anneal(1, f"run-{name()}")], x=tf.data.TFRecordDataset([f"{name()}/0.tfrecord"])
-    )
-    assert inputs.fingerprint().locations == ["the value of `folder` in `Anneal`"]
-    assert "the value of `folder` in `Anneal` contains a date or an ID" in inputs.varying_inputs()
-    assert "the path of the input files contains a date or an ID" in inputs.varying_inputs()
-
-
-@pytest.mark.parametrize(
-    ("source", "is_random"),
-    [
-        ("train_test_split(x)", True),
-        ("train_test_split(x, random_state=0); KFold(5)", False),
-        ("def main(argv): KFold(5, shuffle=True)", True),
-        ("def rate(): return random.uniform(0, 1)\nrate()", True),
-        ("np.random.seed(0); np.random.permutation(9)", False),
-        ("np.random.seed(0); np.random.default_rng()", True),
-        ("np.random.default_rng(0).normal()", False),
-        ("def augment(x): return tf.random.normal(())\ndata.map(augment)", False),
-        ("def batches(): yield np.random.rand()\nbatches()", False),
-    ],
-)
-def test_unseeded_draws_before_training_are_predicted(source, is_random):
-    assert len(restart_hazards.unseeded_draws({"train.py": source}, False)) == is_random
+    assert first.fingerprint().conflicts(second.fingerprint(), is_edited=False)
 
 
 @pytest.mark.parametrize(("edited", "has_cache"), [("1", True), ("2", False), ("3", False)])

@@ -1,10 +1,6 @@
-"""Trains a head, then fine-tunes. It stops in the second stage if the file "interrupt" exists.
-
-If the file "dry run" exists, it exits before its first step, when it has chosen its backups.
-"""
+"""Trains a head, then fine-tunes. It stops in the second stage if the file "interrupt" exists."""
 
 import json
-import os
 import sys
 from pathlib import Path
 
@@ -45,11 +41,6 @@ def interrupt(epoch, logs):
         raise KeyboardInterrupt
 
 
-def end_dry_run(batch, logs):
-    if Path("dry run").exists():
-        os._exit(0)
-
-
 with strategy.scope():
     base = keras.layers.Dense(4, config["activation"], trainable=False)
     layers = [base, project_layers.Gain(config["gain"]), keras.layers.Dropout(config["dropout"])]
@@ -64,7 +55,6 @@ first = model.fit(
     verbose=0,
     callbacks=[
         keras.callbacks.LearningRateScheduler(schedule),
-        keras.callbacks.LambdaCallback(on_train_batch_begin=end_dry_run),
         BackupAndRestore("backups"),
     ],
 )
@@ -86,7 +76,7 @@ second = model.fit(
     validation_data=(x[: config["validation_rows"]], y[: config["validation_rows"]]),
     callbacks=[
         best,
-        keras.callbacks.LambdaCallback(on_epoch_begin=interrupt, on_train_batch_begin=end_dry_run),
+        keras.callbacks.LambdaCallback(on_epoch_begin=interrupt),
         BackupAndRestore("backups"),
     ],
 )

@@ -14,56 +14,35 @@ from tf_syncdist.tf_internals.datasets import nodes
 
 # Keras draws its seeds below this number.
 _SEED_LIMIT = 10**6
-# A pipeline does not show where its seed came from. Smaller seeds than this are compared if both
-# runs have one, which happens to drawn seeds in one of 100,000 restarts.
-_CHOSEN_SEED_LIMIT = 3000
 _SELECTIONS = ("Take", "Skip", "Shard")
 
 
 class DirectoryShuffles:
     """The shuffles of one pipeline that only reorder a sorted list.
 
-    Args:
-        dataset: The pipeline.
-        is_trained_on: Whether it matters which examples a later `take` or `skip` selects.
-
-    Attributes:
-        seeds: The seed of each such shuffle, by the ID of its node.
-        has_random_split: Whether a seed that seems to be drawn decides which examples are used.
+    A shuffle is left alone if a later `take`, `skip` or `shard` selects examples by their position.
     """
 
-    def __init__(self, dataset: tf.data.Dataset, is_trained_on: bool) -> None:
-        self.seeds: dict[int, int] = {}
-        self.has_random_split = False
+    def __init__(self, dataset: tf.data.Dataset) -> None:
         self._orders: dict[int, np.ndarray] = {}
-        split = _split_nodes(dataset) if is_trained_on else set()
+        split = set(map(id, split_nodes(dataset)))
         for node in nodes.walk(dataset):
-            if nodes.kind(node) != "Shuffle" or not nodes.has_explicit_seed(node):
+            if nodes.kind(node) != "Shuffle" or id(node) in split:
                 continue
             seed = nodes.seeds(node)[1]
-            orders = _sorting_orders(node, seed) if 0 <= seed < _SEED_LIMIT else {}
-            if orders and id(node) in split:
-                self.has_random_split |= seed >= _CHOSEN_SEED_LIMIT
-            elif orders and self._orders.keys().isdisjoint(orders):
-                self.seeds[id(node)] = seed
-                self._orders |= orders
-
-    @property
-    def chosen_seeds(self) -> list[int] | None:
-        """The seeds; `None` if Keras may have drawn one."""
-        seeds = list(self.seeds.values())
-        return seeds if all(seed < _CHOSEN_SEED_LIMIT for seed in seeds) else None
+            if nodes.has_explicit_seed(node) and 0 <= seed < _SEED_LIMIT:
+                self._orders = _sorting_orders(node, seed) | self._orders
 
     def unshuffled(self, tensor: tf.Tensor) -> tf.Tensor | np.ndarray:
         order = self._orders.get(id(tensor))
         return tensor if order is None else tensor.numpy()[order]
 
 
-def _split_nodes(dataset: tf.data.Dataset) -> set[int]:
-    """Returns the IDs of the nodes of which a pipeline uses only a part, chosen by position."""
+def split_nodes(dataset: tf.data.Dataset) -> list[tf.data.Dataset]:
+    """Returns the nodes of which a pipeline uses only a part, chosen by position."""
     selected = [nodes.inputs(n)[0] for n in nodes.walk(dataset) if nodes.kind(n) in _SELECTIONS]
     finite = [node for node in selected if node.cardinality() != tf.data.INFINITE_CARDINALITY]
-    return set(map(id, nodes.walk(*finite)))
+    return list(nodes.walk(*finite))
 
 
 def _sorting_orders(shuffle: tf.data.Dataset, seed: int) -> dict[int, np.ndarray]:

@@ -1,16 +1,14 @@
-"""Hashes the parts of an `Experiment` that a `RunFingerprint` mixes with harmless settings."""
+"""Hashes the optimizers, losses, callbacks and vocabularies of an `Experiment`."""
 
-import os
-import re
+import types
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import keras
-import numpy as np
 import tensorflow as tf
 
 from tf_syncdist.checkpoints.experiment import LEARNING_RATE, OPTIMIZER
-from tf_syncdist.checkpoints.fingerprints import keras_configs, pipeline_graphs, restart_hazards
+from tf_syncdist.checkpoints.fingerprints import keras_configs, pipeline_graphs
 from tf_syncdist.checkpoints.fingerprints.python_values import ValueWalk
 from tf_syncdist.checkpoints.fit_results import call_identity
 from tf_syncdist.checkpoints.state.callback_attributes import effects_of
@@ -22,44 +20,30 @@ from tf_syncdist.tf_internals.known_code.code_objects import (
     names_in,
 )
 
-_TEMPORARY_FOLDER = re.compile(r"/tmp\w{8}(/|$)")
+_SCHEDULES = (keras.optimizers.schedules.LearningRateSchedule, types.FunctionType)
+_CLOCKS = {"monotonic", "now", "perf_counter", "time", "time_ns"}
 
 
-def settings_of(
-    models: Sequence[keras.Model],
-    optimizers: Sequence[keras.Optimizer],
-    callbacks: Sequence[Any],
-    of_model: ValueWalk,
-) -> dict[str, int]:
-    """Returns the hashes of the optimizers, losses and callbacks, and of the values that they read.
-
-    `of_model` has described the layers, together with the optimizers and the compiled arguments.
-    """
-    walk, metrics = ValueWalk(skips_layers=True), ValueWalk()
-    compiled = [*map(keras_configs.compile_arguments, models)]
-    found = _of_optimizers(optimizers, walk)
-    found["the loss"] = _of_losses(compiled, walk)
-    found["the callbacks that change training"] = walk.digest(callbacks)
-    metrics.digest([(one.metrics, one.weighted_metrics) for one in compiled])
-    values = {k: v for k, v in of_model.values.items() if k not in metrics.values} | walk.values
-    harmless = of_model.varying | walk.varying | walk.with_paths
-    return found | {name: value for name, value in values.items() if name not in harmless}
-
-
-def _of_optimizers(optimizers: Sequence[keras.Optimizer], walk: ValueWalk) -> dict[str, int]:
+def of_optimizers(optimizers: Sequence[keras.Optimizer], walk: ValueWalk) -> dict[str, int]:
     inner = [getattr(one, "inner_optimizer", one) for one in optimizers]
     rates = [(keras_configs.configuration(one) or {}).get("learning_rate") for one in inner]
+    held = (value for one in inner for value in vars(one).values())
     return {
         LEARNING_RATE: stable_hash(rate for rate in rates if isinstance(rate, float)),
-        "the learning rate schedule": walk.digest([r for r in rates if not isinstance(r, float)]),
+        "the learning rate schedule": walk.digest([v for v in held if isinstance(v, _SCHEDULES)]),
         OPTIMIZER: walk.digest([*map(_attributes_of, inner)]),
     }
 
 
-def _of_losses(compiled: Sequence[keras_configs.CompileArguments], walk: ValueWalk) -> int:
-    functions = keras.tree.flatten([one.function for one in compiled])
-    settings = [_attributes_of(one) for one in functions if isinstance(one, keras.Loss)]
-    return walk.digest([functions, settings, [(one.loss, one.loss_weights) for one in compiled]])
+def of_losses(models: Sequence[keras.Model], walk: ValueWalk) -> dict[str, int]:
+    losses = [getattr(model, "loss", None) for model in models]
+    settings = [_attributes_of(x) for x in keras.tree.flatten(losses) if isinstance(x, keras.Loss)]
+    found = {"the loss": walk.digest([losses, settings])}
+    # Any argument of `compile`, such as a new metric, may keep Keras from returning the weights.
+    configs = [*map(keras_configs.of_compile, models)]
+    if all(configs):
+        found["the loss weights"] = walk.digest([one.get("loss_weights") for one in configs])
+    return found
 
 
 def _attributes_of(value: Any) -> tuple[type, dict[str, Any]]:
@@ -76,6 +60,21 @@ def that_change_training(callbacks: Sequence[Any]) -> list[Any]:
     return [c for c in callbacks if isinstance(c, on_plateau) or effects_of(c, others).writes]
 
 
+def of_callbacks(callbacks: Sequence[Any]) -> tuple[int, list[ValueWalk]]:
+    """Returns the hash of some callbacks, and the walks with the values that they read.
+
+    A callback may also hold the name of this start's run, or a time, and neither is a setting.
+    """
+    digests, walks = [], []
+    for callback in callbacks:
+        is_schedule = isinstance(callback, keras.callbacks.LearningRateScheduler)
+        walks.append(walk := ValueWalk(skips_layers=True, skips_texts=not is_schedule))
+        digests.append(walk.digest(callback))
+        if walk.names & _CLOCKS:
+            walk.discard_values(f"the values that `{type(callback).__name__}` reads")
+    return stable_hash(digests), walks
+
+
 def training_steps() -> Iterator[Callable]:
     """Yields the script's functions that compute gradients, and that its running code names."""
     pending, seen = call_identity.named_values(), set()
@@ -90,27 +89,9 @@ def training_steps() -> Iterator[Callable]:
                 yield function
 
 
-def of_pipeline(data: Any) -> int:
-    """Hashes a tf.data input without its examples, but with the folder that holds its files."""
-
-    def common_folder(array: tf.Tensor) -> bytes:
-        names = np.ravel(array).tolist() if array.dtype == tf.string else []
-        return os.path.dirname(os.path.commonprefix(names) or b"")
-
-    is_pipeline = isinstance(data, tf.data.Dataset)
-    return pipeline_graphs.outline(data, common_folder, skips_tuning=True) if is_pipeline else 0
-
-
 def of_vocabularies(layers: Sequence[keras.Layer], data: Any) -> int:
     """Hashes the lookup tables of the model and of a tf.data input, which no checkpoint holds."""
     lookups = (keras.layers.StringLookup, keras.layers.IntegerLookup)
     of_model = [[*map(str, one.get_vocabulary())] for one in layers if isinstance(one, lookups)]
     of_input = pipeline_graphs.tables(data) if isinstance(data, tf.data.Dataset) else ()
     return stable_hash([*of_model, *of_input])
-
-
-def varying_folders(data: Any) -> list[str]:
-    """Returns the input's folders that seem to belong to one start of the script."""
-    folders = pipeline_graphs.folders(data) if isinstance(data, tf.data.Dataset) else ()
-    varying = restart_hazards.varying_text()
-    return [one for one in folders if varying.search(one) or _TEMPORARY_FOLDER.search(one)]

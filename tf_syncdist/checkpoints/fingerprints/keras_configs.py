@@ -1,37 +1,45 @@
 """Reads the configurations of Keras objects, without the parts that differ between runs."""
 
 import contextlib
+import inspect
 import warnings
-from collections.abc import Mapping
-from typing import Any, NamedTuple
+from collections.abc import Iterable, Mapping
+from typing import Any
 
 import keras
 import tensorflow as tf
 
-from tf_syncdist.former_modules import former_name
+from tf_syncdist.tf_internals.known_code.project_files import is_of_project
 
-NOT_SETTINGS = {"name", "verbose", "shared_object_id", "build_config", "compile_config"}
-"""Keys and attributes that are numbered within a process, or do not affect training."""
-
-
-class CompileArguments(NamedTuple):
-    """The serialized arguments of `compile`, and the loss with the variables in its closure."""
-
-    loss: Any
-    loss_weights: Any
-    metrics: Any
-    weighted_metrics: Any
-    steps_per_execution: Any
-    function: Any
+NOT_SETTINGS = {"name", "patience", "verbose", "shared_object_id", "build_config", "compile_config"}
+"""Keys and attributes that are numbered within a process, or that a resumed run may change."""
 
 
 def configuration(value: Any) -> Any:
-    """Returns `get_config()` without automatic names; `None` if the object does not support it."""
+    """Returns `get_config()` without automatic names; `None` if the object does not support it.
+
+    Of the script's own class, it returns only the settings of the library's base class. The other
+    arguments may be anything, such as a log folder, and count only if the class's code reads them.
+    """
+    bases = type(value).__mro__
+    own = [base for base in bases if is_of_project(base.__module__)]
+    library: Any = next((b for b in bases if b not in own and "get_config" in vars(b)), None)
     # `get_config` warns about lambdas, and may fail for custom objects.
     with warnings.catch_warnings(action="ignore"), contextlib.suppress(Exception):
         # The layers of a `Sequential` are described one by one, whether or not it is built.
-        return None if isinstance(value, keras.Sequential) else _cleaned(value.get_config(), {})
+        config = {} if isinstance(value, keras.Sequential) else library.get_config(value)
+        added = parameters_of(own) - parameters_of(b for b in bases if b not in own) if own else ()
+        return _cleaned({k: v for k, v in config.items() if k not in added}, {})
     return None
+
+
+def parameters_of(classes: Iterable[type]) -> set[str]:
+    """Returns the names of the parameters of some classes' constructors."""
+    found: set[str] = set()
+    for kind in classes:
+        with contextlib.suppress(KeyError, TypeError, ValueError):
+            found.update(inspect.signature(vars(kind)["__init__"]).parameters)
+    return found
 
 
 def _cleaned(config: Any, numbers_by_name: Mapping[str, int]) -> Any:
@@ -45,11 +53,12 @@ def _cleaned(config: Any, numbers_by_name: Mapping[str, int]) -> Any:
     if "input_layers" in config and "layers" in config:
         # The connections of a functional model refer to the automatic names of its layers.
         numbers_by_name = {layer["name"]: index for index, layer in enumerate(config["layers"])}
-    found = {k: _cleaned(v, numbers_by_name) for k, v in config.items() if k not in NOT_SETTINGS}
+    # The script's own layers and losses are described where the walk reaches the objects.
+    is_own = "registered_name" in config and is_of_project(config.get("module") or "__main__")
+    skipped = {*NOT_SETTINGS, "config"} if is_own else NOT_SETTINGS
+    found = {k: _cleaned(v, numbers_by_name) for k, v in config.items() if k not in skipped}
     for key in found.keys() & {"keras_history", "input_layers", "output_layers"}:
         found[key] = [numbers_by_name.get(item, item) for item in tf.nest.flatten(config[key])]
-    if isinstance(found.get("module"), str):
-        found["module"] = former_name(found["module"])
     if isinstance(found.get("batch_shape"), list):
         # Keras takes the batch size of an implicit input from this worker's examples.
         found["batch_shape"][0] = None
@@ -61,10 +70,9 @@ def is_configurable(value: Any) -> bool:
     return any(b.__module__.startswith("keras.") and "get_config" in vars(b) for b in bases)
 
 
-def compile_arguments(model: keras.Model) -> CompileArguments:
-    config: Mapping[str, Any] = {}
+def of_compile(model: keras.Model) -> Mapping[str, Any]:
+    """Returns the serialized arguments of `compile`; nothing if the model does not support that."""
     # As in `configuration`.
     with warnings.catch_warnings(action="ignore"), contextlib.suppress(Exception):
-        config = _cleaned(model.get_compile_config() or {}, {})
-    serialized = map(config.get, CompileArguments._fields[:-1])
-    return CompileArguments._make([*serialized, getattr(model, "loss", None)])
+        return model.get_compile_config() or {}
+    return {}

@@ -2,20 +2,16 @@
 
 The script's source does not show a rate that it has drawn at random or read from a file. Such a
 value reaches training through the configuration of a Keras object, or through a closure, a global
-variable or an attribute that a function names. This module follows those references. Of the
-script's own code, it executes only `get_config`.
+variable or an attribute that a function names. This module follows those references. It executes
+none of the script's own code, except `get_config` in a functional model.
 """
 
 import argparse
 import collections
-import contextlib
 import enum
 import functools
-import inspect
 import numbers
 import os
-import re
-import time
 import types
 from collections.abc import Collection, Mapping
 from typing import Any
@@ -27,12 +23,10 @@ from absl import flags
 
 from tf_syncdist.checkpoints.fingerprints import (
     array_hashes,
+    input_files,
     keras_configs,
     pipeline_graphs,
-    restart_hazards,
 )
-from tf_syncdist.checkpoints.fingerprints.directory_shuffles import DirectoryShuffles
-from tf_syncdist.cluster.departures import process_age
 from tf_syncdist.hashing import stable_hash
 from tf_syncdist.tf_internals import input_adapter, variables
 from tf_syncdist.tf_internals.known_code.code_objects import (
@@ -46,14 +40,13 @@ from tf_syncdist.tf_internals.known_code.project_files import is_of_project
 
 # Keeps a long chain of references below Python's recursion limit.
 _MAX_DEPTH = 40
-# A number this close to the current time is a timestamp or a deadline.
-_TIMESTAMP_SECONDS = 90 * 24 * 3600
-# The parameters by which the callbacks of Keras and other libraries name their output.
-_OUTPUT_PARAMETER = re.compile(
-    r"(.*_)?((file|dir)?path|(log)?dir|directory|filename)|run_(id|name)"
-)
 # NumPy takes 128 bits from the operating system; a script's seed is smaller.
 _MIN_SYSTEM_ENTROPY = 2**96
+# Keras calls these methods, but not for a training step.
+_NOT_TRAINING = {
+    *("__init__", "__repr__", "compile", "from_config", "get_config", "save", "summary"),
+    *("compute_metrics", "evaluate", "fit", "metrics", "predict", "predict_step", "test_step"),
+}
 _READS_ANY_FIELD = {"asdict", "astuple", "getattr", "vars", "__dict__"}
 _PLAIN = {bool, int, float, str, bytes}
 _NAMESPACES = (argparse.Namespace, types.SimpleNamespace)
@@ -67,42 +60,31 @@ class ValueWalk:
         is_data: Whether the objects are training data. Then the settings of other libraries'
             objects count too.
         skips_layers: Whether to leave out the models and layers that are reached.
+        skips_texts: Whether to leave out strings. Outside of the data, paths are always left out.
 
     Attributes:
         names: The global variables and attributes that the script's functions have mentioned.
-        has_data_source: Whether a `PyDataset` or a generator was reached.
-        unreadable: The types of the objects that could not be described.
+        unchecked: Names what could not be described.
         with_numbers: The keys of `values` that hold a Python number.
-        with_paths: Those that hold a path.
-        varying: Those that hold a text or a clock reading, which will differ in the next start.
-        has_varying_files: Whether the file names of a dataset contain such a text.
-        shuffles: The shuffles whose order was left out, for each dataset.
-        is_trained_on: See `DirectoryShuffles`. The caller may change it between calls of `digest`.
-        skipped_arguments: The arguments of `fit` that are not data. `self` is the model.
-        skips_tuning: See `pipeline_graphs.digest`.
+        with_seeds: Those that hold a seed, which the script may draw in each start.
+        has_paths: Whether the data names any files.
+        orders: The order of each list of examples, which `values` leaves out.
     """
 
-    skipped_arguments: Collection[str] = ("self",)
-    skips_tuning = True
-
-    def __init__(self, is_data: bool = False, skips_layers: bool = False) -> None:
+    def __init__(
+        self, is_data: bool = False, skips_layers: bool = False, skips_texts: bool = False
+    ) -> None:
         self.names: set[str] = set()
-        self.has_data_source = False
-        self.unreadable: set[str] = set()
+        self.unchecked: set[str] = set()
         self.with_numbers: set[str] = set()
-        self.with_paths: set[str] = set()
-        self.varying: set[str] = set()
-        self.shuffles: list[DirectoryShuffles] = []
-        self.has_varying_files = False
-        self.is_trained_on = True
-        self._varying_text = restart_hazards.varying_text(has_short_ids=not is_data)
+        self.with_seeds: set[str] = set()
+        self.orders: list[int] = []
+        self.has_paths = self._skips_folders = False
         # The name of each field of a dataclass that holds a text, by its key in `values`.
         self._text_fields: dict[str, str] = {}
         # Like `names`, without the methods that `dataclass` generates, which mention every field.
         self._written_names: set[str] = set()
-        # The key of the variable that is being described.
-        self._key = ""
-        self._is_data, self._skips_layers = is_data, skips_layers
+        self._is_data, self.skips_layers, self._skips_texts = is_data, skips_layers, skips_texts
         self._values: dict[str, list[int]] = collections.defaultdict(list)
         # Holds the objects, so that their IDs stay unique.
         self._seen: dict[int, object] = {}
@@ -117,6 +99,16 @@ class ValueWalk:
         """The hash of each variable and attribute that was found, by a phrase that names it."""
         unread = self._unread_text_fields()
         return {k: stable_hash(hashes) for k, hashes in self._values.items() if k not in unread}
+
+    def without_folders(self) -> ValueWalk:
+        """Returns a new walk of the data, which describes local files by their names and sizes."""
+        walk = ValueWalk(is_data=True)
+        walk._skips_folders, walk._checksums = True, self._checksums
+        return walk
+
+    def discard_values(self, phrase: str) -> None:
+        self._values.clear()
+        self.unchecked.add(phrase)
 
     def _unread_text_fields(self) -> set[str]:
         """A configuration often holds an output folder or a name that training never reads."""
@@ -138,43 +130,36 @@ class ValueWalk:
         try:
             return self._of_object(value, names)
         except Exception:  # noqa: BLE001 - no object of the script may keep it from training
-            self.unreadable.add(type(value).__name__)
+            self.unchecked.add(f"objects of type `{type(value).__name__}`")
             return None
         finally:
             self._depth -= 1
 
-    def _of_scalar(self, value: Any) -> str | None:
-        if isinstance(value, str):
-            return self._of_text(str(value))
-        if self._is_data or not isinstance(value, int | float):
+    def _of_scalar(self, value: Any) -> object:
+        if not isinstance(value, str | bytes):
             return str(value)
-        return None if abs(int(time.time()) - value) < _TIMESTAMP_SECONDS else str(value)
+        if not self._is_data:
+            return None if self._skips_texts or _is_path(value) else repr(value)
+        return self._of_files([value]) or repr(value)
 
-    def _of_text(self, text: str) -> str | None:
-        self._classify(text)
-        return repr(text)
+    def _of_files(self, texts: Any) -> int | None:
+        """Returns the hash that replaces a list of paths, if this walk leaves out their folder."""
+        is_list = bool(len(texts)) and _is_path(texts[0])
+        self.has_paths |= is_list
+        return input_files.without_folder(texts) if is_list and self._skips_folders else None
 
-    def _classify(self, value: object) -> None:
-        if self._key and isinstance(value, str):
-            if "/" in value:
-                self.with_paths.add(self._key)
-            if self._varying_text.search(value):
-                self.varying.add(self._key)
-
-    def _of_dataset(self, dataset: tf.data.Dataset) -> int:
-        self.has_varying_files |= any(
-            map(self._varying_text.search, pipeline_graphs.folders(dataset))
-        )
-        self.shuffles.append(DirectoryShuffles(dataset, self.is_trained_on))
-        return pipeline_graphs.digest(dataset, self.digest, self.shuffles[-1], self.skips_tuning)
+    def _of_array(self, array: Any) -> int:
+        is_tensor_of_texts = isinstance(array, tf.Tensor) and array.dtype == tf.string
+        if is_tensor_of_texts or (isinstance(array, np.ndarray) and array.dtype.kind in "OSU"):
+            if found := self._of_files(np.ravel(np.asarray(array, object))):
+                return found
+        if id(array) not in self._checksums:
+            self._checksums[id(array)] = array, array_hashes.checksum(array)
+        return self._checksums[id(array)][1]
 
     def _of_object(self, value: Any, names: Collection[str]) -> object:
-        if isinstance(value, np.ndarray) and value.size:
-            self._classify(value.flat[0])
         if array_hashes.is_array(value):
-            if id(value) not in self._checksums:
-                self._checksums[id(value)] = value, array_hashes.checksum(value)
-            return self._checksums[id(value)][1]
+            return self._of_array(value)
         if isinstance(value, os.PathLike):
             return self._of_scalar(os.fspath(value))
         if isinstance(value, enum.Enum | range | slice | np.dtype | tf.DType):
@@ -182,7 +167,7 @@ class ValueWalk:
         if isinstance(value, keras.Variable | tf.Variable):
             return _of_variable(value)
         if isinstance(value, tf.data.Dataset):
-            return self._of_dataset(value)
+            return pipeline_graphs.digest(value, self.digest, self._of_array)
         if isinstance(value, Mapping | list | tuple | set | frozenset):
             return self._of_container(value, names)
         if isinstance(value, types.ModuleType):
@@ -190,7 +175,7 @@ class ValueWalk:
                 self._record(value.__name__, _named(vars(value), names), names)
             return None
         kind = type(value).__name__
-        if self._skips_layers and isinstance(value, keras.Layer):
+        if self.skips_layers and isinstance(value, keras.Layer):
             return kind
         return (kind, self._of_instance(value, names)) if self._is_new(value, names) else kind
 
@@ -214,13 +199,15 @@ class ValueWalk:
                 # Of a configuration, a function reads only the keys that it mentions.
                 # Any other mapping than a dict may load its values from files.
                 items = _named(container, names) or (container if is_dict else {})
+                if "seed" in items:
+                    self._record("a configuration", {"seed": items["seed"]}, ())
+                    items = {key: item for key, item in items.items() if key != "seed"}
                 pairs = (
                     (self._describe(k, ()), self._describe(v, names)) for k, v in items.items()
                 )
                 return stable_hash(sorted(map(str, pairs)))
             if self._is_data and isinstance(container, list) and {*map(type, container)} <= _PLAIN:
-                self._classify(next(iter(container), None))
-                return stable_hash([list(container)])
+                return self._of_files(container) or stable_hash([list(container)])
             described = (self._describe(item, names) for item in container)
             is_set = isinstance(container, set | frozenset)
             return stable_hash(sorted(map(str, described)) if is_set else described)
@@ -235,7 +222,6 @@ class ValueWalk:
         if isinstance(value, functools.partial):
             return self._describe((value.func, value.args, value.keywords), ())
         if isinstance(value, types.GeneratorType):
-            self.has_data_source = True
             frame = getattr(value, "gi_frame", None)
             return frame and self._of_code(frame.f_code, frame.f_globals, dict(frame.f_locals))
         if isinstance(value, type):
@@ -246,7 +232,6 @@ class ValueWalk:
         if isinstance(value, np.random.Generator):
             entropy = getattr(value.bit_generator.seed_seq, "entropy", None)
             return entropy if isinstance(entropy, int) and entropy < _MIN_SYSTEM_ENTROPY else None
-        self.has_data_source |= isinstance(value, keras.utils.PyDataset)
         code, own_names = self._of_class(type(value), names)
         attributes = attributes_of(value)
         is_read = is_of_project(type(value).__module__) or isinstance(value, _NAMESPACES)
@@ -257,19 +242,12 @@ class ValueWalk:
                 # The constructor holds the field's default.
                 owners = (type(value).__name__, "__init__")
                 self._text_fields |= {_key_of(name, owner): name for owner in owners}
-        outputs = self._output_arguments(value)
-        settings = {k: v for k, v in (parameters | read).items() if k not in outputs}
-        self._record(type(value).__name__, settings, own_names)
+        self._record(type(value).__name__, parameters | read, own_names)
         return code, self._of_configured(value, attributes)
 
     def _drawn(self, value: Any) -> set[str]:
         """Keras draws an initializer's seed unless its configuration has one."""
         return {"seed"} if isinstance(value, keras.Initializer) else set()
-
-    def _output_arguments(self, value: Any) -> set[str]:
-        if not isinstance(value, keras.callbacks.Callback):
-            return set()
-        return set(filter(_OUTPUT_PARAMETER.fullmatch, self._parameters_that_count(value)))
 
     def _parameters_that_count(self, value: Any) -> set[str]:
         """Returns the constructor's parameters of a library's object that has no `get_config`."""
@@ -279,7 +257,9 @@ class ValueWalk:
             return set()
         kind = type(value)
         if kind not in self._parameters:
-            self._parameters[kind] = _inherited_parameters(kind)
+            bases = (base for base in kind.__mro__ if base is not keras.utils.PyDataset)
+            inherited = (base for base in bases if not is_of_project(base.__module__))
+            self._parameters[kind] = keras_configs.parameters_of(inherited)
         return self._parameters[kind]
 
     def _of_configured(self, value: Any, attributes: Mapping[str, Any]) -> object:
@@ -313,6 +293,8 @@ class ValueWalk:
             for name, member in members.items()
             if isinstance(method := function_in(member), types.FunctionType)
         }
+        if any(base.__module__.startswith("keras.") for base in kind.__mro__):
+            methods = _used_in_training(kind, methods, names)
         own_names = set(names).union(*(names_in(method.__code__) for method in methods.values()))
         data = {k: v for k, v in _named(members, own_names).items() if k not in methods}
         self._record(kind.__name__, data, own_names)
@@ -349,35 +331,40 @@ class ValueWalk:
         for name in sorted(found):
             if name not in keras_configs.NOT_SETTINGS and not name.startswith("__"):
                 value = _as_input(found[name]) if self._is_data else found[name]
-                outer, self._key = self._key, _key_of(name, owner)
-                if type(value) in (bool, int, float):
-                    self.with_numbers.add(self._key)
-                if _is_reading_of_system(value, names):
-                    self.varying.add(self._key)
+                key = _key_of(name, owner)
+                if value is not found[name] and isinstance(found[name], list | np.ndarray):
+                    if not isinstance(found[name], np.memmap):
+                        self.orders.append(array_hashes.checksum(np.argsort(found[name])))
+                if name.lower() == "seed":
+                    self.with_seeds.add(key)
+                elif type(value) in (bool, int, float):
+                    self.with_numbers.add(key)
                 described = stable_hash([self._describe(value, names)])
-                self._values[self._key].append(described)
-                self._key = outer
+                self._values[key].append(described)
 
 
-def _is_reading_of_system(value: Any, names: Collection[str]) -> bool:
-    """A mistake only leaves a setting out of the comparison of experiments."""
-    if type(value) is int:
-        return "getpid" in names and value == os.getpid()
-    reads_clock = type(value) is float and ("monotonic" in names or "perf_counter" in names)
-    return reads_clock and 0 <= time.monotonic() - value <= process_age()
+def _used_in_training(
+    kind: type, methods: Mapping[str, types.FunctionType], names: Collection[str]
+) -> dict[str, types.FunctionType]:
+    """Returns the methods of a Keras object that Keras' step or the referring code can reach.
+
+    What the constructor does shows in the attributes that those methods read.
+    """
+    bases = [base for base in kind.__mro__ if not is_of_project(base.__module__)]
+    hooks = (name for name in methods if any(hasattr(base, name) for base in bases))
+    protocols = (name for name in methods if name.startswith("__"))
+    reached = [*{*hooks, *protocols, *methods.keys() & set(names)} - _NOT_TRAINING]
+    for name in reached:
+        reached += names_in(methods[name].__code__) & methods.keys() - {*reached, "__init__"}
+    return {name: methods[name] for name in sorted(reached)}
+
+
+def _is_path(value: object) -> bool:
+    return "/" in value if isinstance(value, str) else isinstance(value, bytes) and b"/" in value
 
 
 def _key_of(name: str, owner: str) -> str:
     return f"the value of `{name}` in `{owner}`"
-
-
-def _inherited_parameters(kind: type) -> set[str]:
-    found: set[str] = set()
-    for base in kind.__mro__:
-        if not is_of_project(base.__module__) and base is not keras.utils.PyDataset:
-            with contextlib.suppress(KeyError, TypeError, ValueError):
-                found.update(inspect.signature(vars(base)["__init__"]).parameters)
-    return found
 
 
 def _as_input(value: Any) -> Any:

@@ -16,9 +16,6 @@ from tf_syncdist.tf_internals.known_code import project_files
 # The clock of a file server may be behind by this much.
 _CLOCK_SKEW_SECONDS = 2.0
 
-edited_files: set[str] = set()
-"""The files that have changed between their import and their hashing, so no later run matches."""
-
 
 def of_script(callers: Iterable[tuple[str, str]]) -> dict[str, int]:
     """Returns `RunFingerprint.sources`.
@@ -29,7 +26,7 @@ def of_script(callers: Iterable[tuple[str, str]]) -> dict[str, int]:
     callers = [(name, path) for name, path in callers if name != "__main__" or os.path.isfile(path)]
     if all(project_files.is_installed(path) for _, path in callers):
         project_files.add_installed_script(name for name, _ in callers)
-    found = {COMMAND_LINE: stable_hash([sys.argv[1:]])} if has_command_line() else {}
+    found = {COMMAND_LINE: stable_hash([sys.argv[1:]])} if _has_command_line() else {}
     # A function that was sent to this process still names the file of its script.
     scripts = {path for name, path in callers if name == "__main__"}
     for name, path in project_files.imported():
@@ -42,7 +39,7 @@ def of_script(callers: Iterable[tuple[str, str]]) -> dict[str, int]:
     return found
 
 
-def has_command_line() -> bool:
+def _has_command_line() -> bool:
     """Returns `False` in a notebook or a Ray worker, whose arguments are not the user's."""
     return not hasattr(sys, "ps1") and "RAY_JOB_ID" not in os.environ
 
@@ -57,6 +54,6 @@ def _of_file(path: str, module: str) -> int:
     # A recent file need not be an edit: the process may have fetched it, also before an `exec`.
     is_recent = age < process_age() + _CLOCK_SKEW_SECONDS
     if is_recent and running_code.differs_from_file(path, sys.modules.get(module)):
-        edited_files.add(path)
+        # No later run may take the edited file for the code that has trained.
         return secrets.randbits(64)
     return digest

@@ -88,15 +88,6 @@ def is_in_loop(is_installed: Callable[[str], bool]) -> bool:
     return any(_statement_of(frame).is_in_loop for frame in frames[: own[-1] + 1 if own else None])
 
 
-def loop_paths() -> list[str]:
-    """Returns the base names of loop variables that are path objects, which `identify` omits."""
-    found = []
-    for frame in _frames_of_script():
-        if names := _statement_of(frame).loop_variables:
-            found += [*map((frame.f_globals | dict(frame.f_locals)).get, names)]
-    return [os.path.basename(value) for value in found if isinstance(value, os.PathLike)]
-
-
 def named_values() -> list[Any]:
     """Returns the variables that the innermost frame of the script mentions."""
     for frame in _frames_of_script():

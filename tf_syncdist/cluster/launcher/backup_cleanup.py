@@ -32,11 +32,7 @@ def _final_action(status: int, workers: Sequence[Task]) -> str | None:
     if verdict.left_out([task for task in workers if task.failed], workers):
         # The next run must not take a result that lacks examples for its own.
         return result_list.SET_ASIDE if any(_departure(task).ending for task in workers) else None
-    failed = [_departure(task) for task in workers if task.failed]
-    after_fit = [one for one in failed if one.ending in (Ending.RAISED, Ending.EXITED)]
-    # Another worker's error may only be the consequence of a chief that was killed.
-    is_cause = len(after_fit) == len(failed) or any(one.is_chief for one in after_fit)
-    return result_list.SET_ASIDE if after_fit and is_cause else None
+    return None
 
 
 def tasks_for(action: str, workers: Sequence[Task]) -> list[Task]:

@@ -177,6 +177,9 @@ class LaunchedJob:
         self._signals: list[int] | None = None
         self._next_signal_at = 0.0
         self._interrupt_notice_at = math.inf
+        # The seed of the job's backup, and the tasks that start again with it once all have ended.
+        self._seed = ""
+        self._to_reseed: list[Task] = []
 
     def run(self) -> int:
         with self._collect_signals():
@@ -212,7 +215,10 @@ class LaunchedJob:
         """Starts additional workers that were not in the job's initial task list."""
         self.tasks += tasks
         self._workers += tasks
-        self._start(*tasks)
+        if self._to_reseed:
+            self._to_reseed += tasks
+        else:
+            self._start(*tasks)
 
     def _start(self, *tasks: Task) -> None:
         there = (w for w in self._workers if w in tasks or (w.goes_on and not w.signalled))
@@ -221,6 +227,8 @@ class LaunchedJob:
         self._failed = [task for task in self._failed if task not in tasks]
         max_restarts = self.options.max_restarts
         for task in tasks:
+            if self._seed:
+                task.env = {**task.env, SEED_VARIABLE: self._seed}
             task.start(self.watchdog, self.relay, workers[task.place], max_restarts, self.clock())
 
     def _step(self) -> None:
@@ -231,6 +239,7 @@ class LaunchedJob:
         for task in self.tasks:
             if task.poll(self.relay):
                 self._task_ended(task)
+        self._restart_with_seed()
         self._cancel_restarts(verdict.late_restarts(self._workers), "training has finished")
         futile = verdict.futile_restarts(self._workers)
         self._cancel_restarts(futile, "the job cannot start again without the failed workers")
@@ -244,7 +253,28 @@ class LaunchedJob:
         if now >= self._next_signal_at:
             self._send_next_signal()
 
+    def _stop_for_seed(self, ended: Task, seed: str) -> None:
+        """Ends the job's first start; see `checkpoints/seed_restart.py`."""
+        self.relay.say("starting the script again with the random seed of its backup")
+        self._seed = seed
+        self._to_reseed = [task for task in self.tasks if task.goes_on or task is ended]
+        self._stop_all(signal.SIGTERM, signal.SIGKILL)
+        # The other workers are exiting too.
+        self._next_signal_at = self.clock() + self._grace_seconds
+
+    def _restart_with_seed(self) -> None:
+        if self._to_reseed and not any(task.running for task in self.tasks):
+            tasks, self._to_reseed = self._to_reseed, []
+            if self._stopped_by is None:
+                self._signals = None
+                self._start(*tasks)
+
     def _task_ended(self, task: Task) -> None:
+        seed = task.last_departure.seed
+        if seed and not self._seed and self._signals is None:
+            self._stop_for_seed(task, seed)
+        if self._to_reseed:
+            return
         if task.failed and self._signals is None and (evidence := self._evidence_of_bug(task)):
             self._stop_for_bug(task, evidence)
         elif task.failed:

@@ -51,6 +51,10 @@ _SEED, _START, _MARKS = derive_seed("seed"), derive_seed("start"), derive_seed("
 _PARTS, _PASS_END = derive_seed("parts"), derive_seed("pass end")
 # The key of `InputOrder.proposal` for the seeds in the script, which a checkpoint does not replace.
 _SCRIPT_SEEDS = "script seeds"
+# The key of each node's position in the pipeline of the job's first start. Seeds derive from it.
+_FIRST_PLACES = derive_seed("first places")
+# A user may add or remove these between two starts, so the other keys do not count them.
+_TUNING = ("Prefetch", *nodes.CACHES)
 
 
 def key_of_fit(fit: int) -> int:
@@ -146,6 +150,9 @@ class InputOrder:
         self.parts = InputParts()
         self._inputs = inputs
         self._nodes = list(nodes.walk(*inputs.datasets))
+        self._places = {id(node): place for place, node in enumerate(self._nodes)}
+        numbered = (node for node in self._nodes if nodes.kind(node) not in _TUNING)
+        self._numbers = {id(node): number for number, node in enumerate(numbered)}
         self._shuffles: dict[int, SharedShuffle] = {}
         self._generators: GlobalGenerators | None = None
         self.journal, self.lookahead = StateJournal(), Lookahead()
@@ -185,6 +192,7 @@ class InputOrder:
     def _collect_state(self) -> None:
         by_dataset = [usages(dataset) for dataset in self._inputs.datasets]
         caches = [node for node in self._nodes if nodes.kind(node) in nodes.CACHES]
+        self.state[_FIRST_PLACES] = [self._places[key] for key in self._numbers]
         for place, node in enumerate(self._nodes):
             if self.is_per_worker(node):
                 continue
@@ -195,7 +203,7 @@ class InputOrder:
                 )
                 behind = [cache for cache in caches if any(n is node for n in nodes.walk(cache))]
                 self._shuffles[id(node)] = shuffle = SharedShuffle(node, usage, behind)
-                self.state[derive_seed("shuffle", place)] = list(shuffle.state)
+                self.state[self._key("shuffle", node)] = list(shuffle.state)
             elif nodes.has_default_cycle(node) or any(f.interleaves for f in nodes.functions(node)):
                 calls = nodes.parallel_calls(node) if nodes.has_default_cycle(node) else None
                 self.state[derive_seed("cycle", calls)] = [nodes.default_cycle_length(calls)]
@@ -204,7 +212,7 @@ class InputOrder:
                 is_filled = not is_divided and private_caches.is_filled(node)
                 self.state[derive_seed("cache", place)] = [int(is_filled)]
             if shards := nodes.shards_at_once(node):
-                self.state[derive_seed("shards", place)] = [shards]
+                self.state[self._key("shards", node)] = [shards]
         for place, variable in enumerate(self.generator_states):
             self.state[derive_seed("variable", place)] = variable.numpy().tolist()
         for place, generator in enumerate(common_seed.generators if self.has_python_code else ()):
@@ -212,19 +220,34 @@ class InputOrder:
         for place, generator in enumerate(self._inputs.own_generators):
             self.state[derive_seed("own", place)] = [derive_seed(generator.get_state())]
 
+    def _key(self, name: str, node: tf.data.Dataset) -> int:
+        return derive_seed(name, self._numbers.get(id(node)))
+
+    def shift_of(self, node: tf.data.Dataset) -> int:
+        """Returns what to add to a node's position to get that of the job's first start."""
+        number, first = self._numbers.get(id(node)), self.state[_FIRST_PLACES]
+        if number is None or len(first) != len(self._numbers):
+            return 0
+        return first[number] - self._places[id(node)]
+
     def proposal(self) -> OrderState:
         """Returns what the other workers `adopt` if this worker is the reference."""
-        shuffles = () if self.reads_own_data else enumerate(self._nodes)
         return self.state | {
-            derive_seed(_SCRIPT_SEEDS, place): self._shuffles[id(node)].script_seeds
-            for place, node in shuffles
+            self._key(_SCRIPT_SEEDS, node): self._shuffles[id(node)].script_seeds
+            for node in (() if self.reads_own_data else self._nodes)
             if id(node) in self._shuffles
         }
 
     def make_resumable(self, stored: StoredOrder) -> None:
         """Restores the data order from a checkpoint, and records it for later checkpoints."""
         own = self.state | {_SEED: [self.seed]} | self._progress_state()
-        self.state = {key: stored.state.get(key, value) for key, value in own.items()}
+        # Up to format 6, the keys have counted all nodes.
+        old_keys = {
+            derive_seed(name, number): derive_seed(name, self._places[key])
+            for key, number in ({} if _FIRST_PLACES in stored.state else self._numbers).items()
+            for name in ("shuffle", "shards")
+        }
+        self.state = {key: stored.state.get(old_keys.get(key, key), own[key]) for key in own}
         self.state[_START] = [stored.epoch, stored.step]
 
     def saved_state(self) -> OrderState:
@@ -297,9 +320,10 @@ class InputOrder:
         self.parts = self.stored_parts
         for place, node in enumerate(self._nodes):
             if id(node) in self._shuffles:
-                agreed = ShuffleState(*state[derive_seed("shuffle", place)])
-                seeds = reference.get(derive_seed(_SCRIPT_SEEDS, place), ())
-                self._shuffles[id(node)].adopt(agreed, derive_seed(self.seed, place), seeds)
+                agreed = ShuffleState(*state[self._key("shuffle", node)])
+                seeds = reference.get(self._key(_SCRIPT_SEEDS, node), ())
+                seed = derive_seed(self.seed, place + self.shift_of(node))
+                self._shuffles[id(node)].adopt(agreed, seed, seeds)
         for place, variable in enumerate(self.generator_states):
             values = np.array(state[derive_seed("variable", place)])
             if values.shape == variable.shape and np.any(values != variable.numpy()):
@@ -341,8 +365,7 @@ class InputOrder:
         """Maps the `cycle_length`s in a node's function to those of the reference worker."""
         lengths = {int(tf.data.AUTOTUNE): self.cycle_length(None)}
         if own := nodes.shards_at_once(node):
-            places = (place for place, each in enumerate(self._nodes) if each is nodes.origin(node))
-            (lengths[own],) = self.state.get(derive_seed("shards", next(places, None)), [own])
+            (lengths[own],) = self.state.get(self._key("shards", nodes.origin(node)), [own])
         return lengths
 
     def shuffle(self, node: tf.data.Dataset) -> SharedShuffle | None:

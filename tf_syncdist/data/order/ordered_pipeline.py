@@ -114,6 +114,7 @@ class OrderedPipeline:
         place = self._places.get(id(nodes.origin(node)))
         if place is None:
             return _with_seeds_of_pass(node, number) if _OWN_ROWS in vars(node) else {}
+        place += self.order.shift_of(nodes.origin(node))
         if self.order.is_per_worker(node):
             return self._for_own_data(node, place, number)
         if part_of(node) and nodes.kind(node) in nodes.MAPS:

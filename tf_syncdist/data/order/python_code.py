@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from tf_syncdist.cluster.common_seed import LIMIT, PythonGenerator
+from tf_syncdist.cluster.common_seed import LIMIT, PythonGenerator, common_seed
 from tf_syncdist.data.order.state_journal import BEGIN, END, PASS, StateJournal
 from tf_syncdist.tf_internals import input_adapter
 from tf_syncdist.tf_internals.known_code.reachable import reachable
@@ -30,8 +30,9 @@ def derive_seed(*values: object) -> int:
 
 
 def seeded_state(generator: PythonGenerator) -> list[int]:
-    """Returns a generator's state if the program has seeded it; otherwise an empty list."""
-    return [] if generator.follows_last_seed() else generator.get_state()
+    """Returns a generator's state, or an empty list if it follows the workers' common seed."""
+    is_common = common_seed.seed is not None and generator.follows_last_seed()
+    return [] if is_common else generator.get_state()
 
 
 class SkippedBatches(NamedTuple):

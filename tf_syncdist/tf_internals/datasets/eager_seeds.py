@@ -46,6 +46,10 @@ class EagerGenerator(PythonGenerator):
     def is_seeded(self) -> bool:
         return global_seed() is not None
 
+    @property
+    def stems_from_seed(self) -> bool:
+        return self.is_seeded
+
     def seed(self, seed: int) -> None:
         super().seed(seed)
         self._of_datasets.seed(f"datasets {seed}")

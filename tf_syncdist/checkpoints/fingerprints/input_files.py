@@ -1,0 +1,32 @@
+"""Describes local files without their folder, which may be a temporary one of this start."""
+
+import os
+from collections.abc import Sequence
+
+from tf_syncdist.hashing import stable_hash
+
+# Limits the time for a long list, whose files may be on a network file system.
+_MAX_SIZES = 64
+
+
+def without_folder(paths: Sequence[object]) -> int | None:
+    """Hashes the names of some files, and a sample of their sizes; `None` unless they exist."""
+    if not len(paths) or not isinstance(paths[0], str | bytes):
+        return None
+    try:
+        names = [os.fsdecode(path) for path in paths if isinstance(path, str | bytes)]
+        if os.sep not in names[0]:
+            return None
+        if len(names) == 1 and os.path.isdir(names[0]):
+            with os.scandir(names[0]) as entries:
+                return _of_files(sorted(entry.path for entry in entries))
+        return _of_files(names)
+    except OSError, ValueError:
+        return None
+
+
+def _of_files(paths: Sequence[str]) -> int:
+    sample = paths[:: len(paths) // _MAX_SIZES + 1]
+    sizes = [None if os.path.isdir(path) else os.path.getsize(path) for path in sample]
+    # A single temporary file has a random name.
+    return stable_hash([sizes, [*map(os.path.basename, paths)] if len(paths) > 1 else None])
