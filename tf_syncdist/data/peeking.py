@@ -69,14 +69,19 @@ def _generator_states_of(call: tf.Operation) -> list[Any]:
     return list(filter(input_adapter.generator_in, reachable(subgraphs.python_function(call))))
 
 
+def generator_states(dataset: tf.data.Dataset) -> list[Any]:
+    """Returns the state behind each `Dataset.from_generator` in a pipeline."""
+    functions = (function for node in nodes.walk(dataset) for function in nodes.functions(node))
+    calls = (call for one in functions if one.runs_generator for call in one.python_calls)
+    return [*{id(state): state for call in calls for state in _generator_states_of(call)}.values()]
+
+
 def _read_and_undo(dataset: tf.data.Dataset, pipeline: OrderedPipeline) -> Any:
     """Returns the first batch or `None`. It fills no cache, and advances no random generator."""
     functions = [function for node in nodes.walk(dataset) for function in nodes.functions(node)]
-    calls = (call for one in functions if one.runs_generator for call in one.python_calls)
-    generators = {id(state): state for call in calls for state in _generator_states_of(call)}
     seeds = [(state, state.numpy()) for one in functions for state in one.generator_states]
     first_pass = pipeline.for_pass(private_caches.without_caches(dataset), 0)
-    with pipeline.order.lookahead.recording(list(generators.values())):
+    with pipeline.order.lookahead.recording(generator_states(dataset)):
         # Threads that read ahead would draw more random numbers on some workers than on others.
         first = next(lifetime.iterate(_without_prefetching(first_pass)), None)
         lifetime.wait_until_freed()

@@ -9,6 +9,7 @@ import keras
 import tensorflow as tf
 
 from tf_syncdist.cluster import departures
+from tf_syncdist.keras_hooks.generator_pauses import GeneratorPauses
 from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.tf_internals import epoch_iterators, overriding
 from tf_syncdist.worker import fatal_errors
@@ -62,10 +63,14 @@ class FirstCallback(keras.callbacks.Callback):
         is_in_script: Whether those are running, as `LastCallback` has not had the event yet.
     """
 
-    def __init__(self, events: FitEvents) -> None:
+    def __init__(self, events: FitEvents, pauses: GeneratorPauses | None = None) -> None:
         super().__init__()
-        self._events = events
+        self._events, self._pauses = events, pauses or GeneratorPauses()
         self.is_in_script = False
+
+    def leave_script(self) -> None:
+        self.is_in_script = False
+        self._pauses.after_hook()
 
     def on_train_begin(self, logs: dict | None = None) -> None:
         self.is_in_script = True
@@ -74,18 +79,22 @@ class FirstCallback(keras.callbacks.Callback):
 
     def on_epoch_begin(self, epoch: int, logs: dict | None = None) -> None:
         self._events.before_epoch_begin(epoch)
+        self._pauses.before_epoch_hook()
         self.is_in_script = True
 
     def on_train_batch_begin(self, batch: int, logs: dict | None = None) -> None:
         self._events.before_batch_begin()
+        self._pauses.before_batch_hook()
         self.is_in_script = True
 
     def on_train_batch_end(self, batch: int, logs: dict | None = None) -> None:
         self._events.before_batch_end()
+        self._pauses.before_batch_hook()
         self.is_in_script = True
 
     def on_epoch_end(self, epoch: int, logs: dict | None = None) -> None:
         self._events.before_epoch_end(epoch, logs)
+        self._pauses.before_epoch_hook()
         self.is_in_script = True
 
     def on_train_end(self, logs: dict | None = None) -> None:
@@ -101,31 +110,31 @@ class LastCallback(keras.callbacks.Callback):
         self._events, self._first = events, first
 
     def on_test_begin(self, logs: dict | None = None) -> None:
-        self._first.is_in_script = False
+        self._first.leave_script()
 
     on_test_end = on_test_begin
 
     def on_train_begin(self, logs: dict | None = None) -> None:
-        self._first.is_in_script = False
+        self._first.leave_script()
         epochs = self.params["epochs"]
         first = self._events.begin_fit(epochs, self.params.get("steps"))
         if first is not None:
             epoch_iterators.set_initial_epoch(self.model, min(first, epochs))
 
     def on_epoch_begin(self, epoch: int, logs: dict | None = None) -> None:
-        self._first.is_in_script = False
+        self._first.leave_script()
         self._events.after_epoch_begin(epoch)
 
     def on_train_batch_begin(self, batch: int, logs: dict | None = None) -> None:
-        self._first.is_in_script = False
+        self._first.leave_script()
         self._events.after_batch_begin(batch)
 
     def on_train_batch_end(self, batch: int, logs: dict | None = None) -> None:
-        self._first.is_in_script = False
+        self._first.leave_script()
         self._events.after_batch(batch, logs)
 
     def on_epoch_end(self, epoch: int, logs: dict | None = None) -> None:
-        self._first.is_in_script = False
+        self._first.leave_script()
         self._events.after_epoch_end(epoch, logs)
 
 

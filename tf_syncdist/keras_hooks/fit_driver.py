@@ -24,6 +24,7 @@ from tf_syncdist.keras_hooks import (
     training_callbacks,
 )
 from tf_syncdist.keras_hooks.fit_position import FitPosition
+from tf_syncdist.keras_hooks.generator_pauses import GeneratorPauses
 from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.keras_hooks.keras_result import KerasResult, LegacyResult
 from tf_syncdist.keras_hooks.resumable_fit import BackupCallback, ResumableFit
@@ -142,8 +143,11 @@ class FitDriver:
                 yield
                 self._hooks.end_fit()
                 return
+            pauses = stack.enter_context(contextlib.closing(GeneratorPauses()))
+            if worker.has_rounds:
+                pauses.install(call, self._given)
             self._prepare_input()
-            first = fit_callbacks.FirstCallback(self)
+            first = fit_callbacks.FirstCallback(self, pauses)
             callbacks.enter_context(self._with_callbacks(first))
             with (
                 fit_callbacks.stopping_together(call.model, fit.decisions),

@@ -66,7 +66,9 @@ def generator_in(value: Any) -> Callable | None:
     """
     is_state = isinstance(value, private(tf.data.Dataset, "_GeneratorState"))
     function = private(value, "_generator") if is_state else None
-    return function.args[0] if isinstance(function, _WrappedGenerator) else function
+    while isinstance(function, _WrappedGenerator):
+        function = function.args[0]
+    return function
 
 
 def wrapping_generator(state: Any, wrapper: Callable) -> AbstractContextManager:
