@@ -37,13 +37,11 @@ class Verdict(NamedTuple):
 
     Attributes:
         doubt: Why a divided step may differ from that of one process; empty if it is exact.
-        writes_resource: Whether the step changes state that no state transfer contains.
         why_synchronized: Why batch normalization needs the global batch, if it does.
         combines_logs: Whether a callback reads the logs of each batch.
     """
 
     doubt: str = ""
-    writes_resource: bool = False
     why_synchronized: str = ""
     combines_logs: bool = False
 
@@ -100,16 +98,13 @@ class StepDivision:
         planned = None if sample is None else self._plan(call, sample)
 
         def own() -> Verdict:
-            doubt, writes_resource = "", False
+            doubt = ""
             if sample is not None and planned is not None:
                 doubt = self._doubt(call, sample, planned)
-                writes_resource = planned.plan.writes_resource
             size = sample.global_size if sample else getattr(data, "global_batch_size", None)
             reads_logs = call.method == "fit" and hooks.driver and hooks.driver.reads_batch_logs
             combines_logs = bool(reads_logs and self._tracer.capabilities.waits_for_all)
-            return Verdict(
-                doubt, writes_resource, self._why_synchronized(call, size), combines_logs
-            )
+            return Verdict(doubt, self._why_synchronized(call, size), combines_logs)
 
         is_announced = call.method == "fit" and hooks.driver is not None
         verdict = Verdict(*hooks.driver.of_leader(own)) if is_announced and hooks.driver else own()
@@ -186,7 +181,7 @@ class StepDivision:
 
     def _check_can_compute_whole(self, call: KerasCall, data: Any, verdict: Verdict) -> None:
         is_per_worker = isinstance(data, tf.data.Dataset) and sharding.is_per_worker(data)
-        driver, why = self._hooks.driver, ""
+        why = ""
         if self._has_replica_states(call, data):
             why = "a stateful RNN has the batch size of one replica. Give it the global batch size"
         elif self._worker.member is None:
@@ -197,8 +192,6 @@ class StepDivision:
             why = "each worker has its own data. Pass the same global batches on every worker"
         elif self._hooks.is_elastic:
             why = '`elastic=True` always divides the batch. Use `worker_shares="auto"` instead'
-        elif verdict.writes_resource and driver is not None and driver.is_late:
-            why = "a restarted worker cannot restore that state. Restart the whole job"
         if why:
             raise ValueError(doubts.refusal(verdict.doubt, why))
 

@@ -421,7 +421,10 @@ class SyncReplicasStrategy(KerasStrategy):
             extent = variable_adapter.select_replica(0, part.extent)
         try:
             with self._tracer.context.changed(extent=extent):
-                return self._runners[request.kind].run(request)
+                result = self._runners[request.kind].run(request)
+            if self._hooks.driver is not None and not tf.executing_eagerly():
+                self._hooks.driver.check_traced_step(request.call)
+            return result
         except Exception:
             if request.call is not None:
                 request.call.record_failure(request.input.part)

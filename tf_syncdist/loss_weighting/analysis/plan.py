@@ -105,7 +105,6 @@ class LossPlan:
         has_several_updates: Whether it calls optimizers more than once.
         has_custom_gradient: Whether it uses `tf.custom_gradient`, which need not be linear.
         replicated_state: The variables, other than weights, that it keeps equal on all replicas.
-        writes_resource: Whether it changes state that is not a variable, such as a lookup table.
     """
 
     edits: Mapping[StepPosition, tuple[InputEdit, ...]] = dataclasses.field(default_factory=dict)
@@ -124,7 +123,6 @@ class LossPlan:
     has_several_updates: bool = False
     has_custom_gradient: bool = False
     replicated_state: Sequence[Any] = ()
-    writes_resource: bool = False
 
     @property
     def positions(self) -> frozenset[StepPosition]:

@@ -231,7 +231,6 @@ def _collect(
             for op in subgraphs.operations_in(trace.graph)
         ),
         replicated_state=values.writes.replicated,
-        writes_resource=values.writes.writes_resource,
     )
     return PlannedStep(
         plan,

@@ -40,13 +40,11 @@ class StateWrites:
         histories: The histories of the handles.
         summed: The handles of the counters to which each replica adds for its own examples. The
             workers sum those after an epoch, so they are exact unless the step reads them.
-        writes_resource: Whether the step changes state other than variables.
     """
 
     def __init__(self, graph: tf.Graph, kinds: VariableKinds, read: Set[int]) -> None:
         self.histories: dict[int, History] = {}
         self.summed: set[int] = set()
-        self.writes_resource = False
         self._kinds, self._read = kinds, read
         self._states: dict[int, tf.Variable] = {}
         self._metrics: dict[int, tf.Tensor] = {}
@@ -89,7 +87,6 @@ class StateWrites:
         handle = next(iter(of_handle.states), 0)
         variable = self._states.get(handle)
         if not op_types.writes_variable(op.type):
-            self.writes_resource = True
             self._doubt(op, Obstacle.WRITES_RESOURCE)
         elif variable is None and (handle or of_handle.is_random_key):
             return
