@@ -144,7 +144,7 @@ def test_another_batch_size_is_refused_within_an_epoch(tmp_path):
 def test_an_interrupted_epoch_starts_again_if_the_data_has_grown(tmp_path, capfd):
     interrupted(tmp_path)
     model, log = fit(tmp_path, x=np.concatenate([X, X[:4]])), capfd.readouterr().err
-    kept = int(re.search(r"epoch 2 starts again .* keep the (\d) step", log)[1])
+    kept = int(re.search(r"epoch 2 starts again.* keep the (\d) step", log)[1])
     assert int(model.optimizer.iterations.numpy()) == 5 + kept + 2 * 6
     assert model.history.epoch == [0, 1, 2] and "resuming in epoch 2 from" in log
 
@@ -188,7 +188,7 @@ def test_a_state_that_needs_pickle_is_refused(tmp_path):
         fit(tmp_path, callback)
 
 
-def test_a_file_of_format_1_resumes_and_is_followed_by_format_4(tmp_path, tmp_path_factory):
+def test_a_file_of_format_1_resumes_and_is_followed_by_format_7(tmp_path, tmp_path_factory):
     model = fit(tmp_path_factory.mktemp("model"))
     variables = [*model.variables, *model.optimizer.variables]
     described = [(v.path, v.dtype, tuple(v.shape)) for v in variables]
@@ -200,5 +200,5 @@ def test_a_file_of_format_1_resumes_and_is_followed_by_format_4(tmp_path, tmp_pa
     np.savez(tmp_path / "backup-00000000.npz", contents=text, **arrays)
     interrupted(tmp_path)
     (file,) = tmp_path.iterdir()
-    assert b"tf_syncdist backup 6" in file.read_bytes()
+    assert b"tf_syncdist backup 7" in file.read_bytes()
     assert int(fit(tmp_path).optimizer.iterations.numpy()) == 15

@@ -142,7 +142,7 @@ HISTORY = """
 import json, random, numpy, tf_syncdist
 from tf_syncdist.cluster.common_seed import common_seed, text_of
 drawn = [random.random(), numpy.random.random()]
-common_seed.renew({seed})
+common_seed.replay_renewal() if common_seed.seed is None else common_seed.renew({seed})
 print(json.dumps([text_of(common_seed.history), *drawn, random.random(), numpy.random.random()]))
 """
 
@@ -152,6 +152,7 @@ def test_the_history_repeats_the_draws_before_and_after_connecting(environment: 
     first = run(HISTORY.format(seed=1), environment)
     elsewhere = environment and variables(0, {"worker": ["10.0.0.8:1", "10.0.0.9:1"]})
     assert run(HISTORY.format(seed=2), elsewhere | {SEED_VARIABLE: first[0]}) == first
+    assert run(HISTORY.format(seed=2), {SEED_VARIABLE: first[0]}) == first
     with_id = [e | {"TF_SYNCDIST_RUN_ID": "7"} for e in (environment, elsewhere)]
     assert run(HISTORY.format(seed=1), with_id[0]) == run(HISTORY.format(seed=2), with_id[1])
 

@@ -41,7 +41,7 @@ before = functions()
 tf_syncdist.SyncReplicasStrategy()
 known = {owner for owner, _ in before} | {keras.optimizers.Optimizer}
 changed = {key: v for key, v in functions().items() if key[0] in known and before.get(key) is not v}
-table = {(patch.owner, patch.name) for patch in (*patches.PATCHES, *patches.resources.PATCHES)}
+table = {(patch.owner, patch.name) for patch in patches.PATCHES}
 installed = [vars(owner)[name] for owner, name in table]
 print("missing:", sorted(name for _, name in table - changed.keys()))
 print("others:", sorted(name for (_, name), value in changed.items() if value not in installed))

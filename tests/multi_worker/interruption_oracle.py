@@ -24,7 +24,7 @@ from tf_syncdist.checkpoints.checkpoint import Checkpoint
 from . import alarms, worker_slots
 from .harness import PROGRAMS, Processes, fork_server
 from .interruption_checks import Difference, Outcome, compare
-from .programs.interruption_grammar import RESTARTS, Draw, draw_from
+from .programs.interruption_grammar import RESTARTS, RESUMES, Draw, draw_from
 
 _JOB_SECONDS = 400.0
 # A restarted worker has at least these steps to rejoin before the script ends.
@@ -166,9 +166,17 @@ def _outcome(draw: Draw, folder: Path, epochs: dict[int, int]) -> Outcome:
     )
 
 
-def _report(seed: int, directory: Path) -> str:
+def _later_resume(draw: Draw, seed: int) -> Draw:
+    """Turns a draw into a job of two workers that resumes within an epoch after its first."""
+    interruption, step = RESUMES[seed % 2], 1 + seed % 3
+    return dataclasses.replace(
+        draw, interruption=interruption, epoch=draw.epoch or 1, step=step, save_freq=1, workers=2
+    )
+
+
+def _report(seed: int, directory: Path, only_resumes: bool) -> str:
     """Prints the differences of a seed's draw, and returns "right", "explained" or "fault"."""
-    draw = draw_from(seed)
+    draw = _later_resume(draw_from(seed), seed) if only_resumes else draw_from(seed)
     try:
         differences = differences_of(draw, directory)
     except AssertionError as failed_job:
@@ -187,6 +195,7 @@ def main() -> None:
     parser.add_argument("--first", type=int, default=0, help="the first seed")
     parser.add_argument("--count", type=int, default=100, help="the number of draws")
     parser.add_argument("--keep", type=Path, help="keep the jobs' output in this directory")
+    parser.add_argument("--resumes", action="store_true", help="resume within a later epoch")
     given = parser.parse_args()
     # As in conftest.py; it saves a tenth of the CPU time.
     os.environ.setdefault("TF_ENABLE_ONEDNN_OPTS", "0")
@@ -194,10 +203,11 @@ def main() -> None:
     for seed in range(given.first, given.first + given.count):
         if given.keep:
             given.keep.mkdir(parents=True, exist_ok=True)
-            verdict = _report(seed, Path(tempfile.mkdtemp("", f"{seed}-", given.keep.resolve())))
+            kept = Path(tempfile.mkdtemp("", f"{seed}-", given.keep.resolve()))
+            verdict = _report(seed, kept, given.resumes)
         else:
             with tempfile.TemporaryDirectory() as folder:
-                verdict = _report(seed, Path(folder))
+                verdict = _report(seed, Path(folder), given.resumes)
         seeds[verdict].append(seed)
     print(f"{len(seeds['right'])} right")
     for verdict in ("explained", "fault"):

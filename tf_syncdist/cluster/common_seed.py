@@ -350,7 +350,16 @@ class CommonSeed:
         if before is None:
             # The program has its own cluster resolver, and may have seeded the others by now.
             self._seed_generator("tensorflow")
-            return
+        else:
+            self._reseed()
+
+    def replay_renewal(self) -> None:
+        """Replaces `renew` in a process without peers, which may resume the backup of a job."""
+        if replayed := replayed_seeds(os.environ)[len(self.history) :]:
+            self.history.append(replayed[0])
+            self._reseed()
+
+    def _reseed(self) -> None:
         for generator in self.generators:
             if generator.follows_last_seed():
                 generator.seed(self.history[-1])

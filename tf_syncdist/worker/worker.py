@@ -101,6 +101,8 @@ class Worker:
             script_ending.last_line.watch()
             self._code = JobCode(self.session)
             self.check_code()
+        else:
+            common_seed.replay_renewal()
 
     def check_code(self) -> None:
         """Raises a `ModelMismatchError` if this worker has joined late, with edited code."""
