@@ -144,3 +144,36 @@ def test_the_budget_takes_the_oldest_backups_that_are_set_aside(tmp_path):
     log = run(tmp_path, variables={"TF_SYNCDIST_RESULTS_GIB": str(budget)})
     assert f"deleting backups/{oldest}" in log.replace(f"{tmp_path}/", ""), log
     assert stored(tmp_path) == (3, 3) and backups_in(tmp_path)[0] == newer
+
+
+TUNER = """
+import keras_tuner
+
+def build(hp):
+    layers = [keras.Input((4,)), keras.layers.Dense(hp.Int("units", 1, 9)), keras.layers.Dense(1)]
+    model = keras.Sequential(layers)
+    model.compile(keras.optimizers.SGD(0.01), "mse")
+    return model
+
+class Interrupt(keras.callbacks.Callback):
+    def on_epoch_begin(self, epoch, logs=None):
+        if epoch and tuner.oracle.end_order and "INTERRUPT" in os.environ:
+            raise SystemExit(143)
+
+tuner = keras_tuner.RandomSearch(build, "loss", 3, seed=1, distribution_strategy=strategy)
+callbacks = [tf_syncdist.callbacks.BackupAndRestore("backups"), Interrupt()]
+tuner.search(np.ones((8, 4)), np.ones((8, 1)), epochs=2, verbose=0, callbacks=callbacks)
+print([trial.status for trial in tuner.oracle.trials.values()])
+"""
+
+
+def test_a_refused_edit_ends_a_tuner_and_fails_no_trial(tmp_path):
+    pytest.importorskip("keras_tuner")
+    script, text = tmp_path / "train.py", SCRIPT.partition("for fold")[0] + TUNER
+    script.write_text(text)
+    run(tmp_path, status=143, variables={"INTERRUPT": "1"})
+    script.write_text(text.replace("SGD(0.01)", "SGD(0.05)"))
+    assert "unfinished training of another experiment" in run(tmp_path, status=1)
+    script.write_text(text)
+    log = run(tmp_path)
+    assert "resuming in epoch 2" in log and str(["COMPLETED"] * 3) in log, log

@@ -77,12 +77,15 @@ def assert_exact_uses(directory):
     assert read(directory, "uses") == [3 * (row in first) for row in range(40)]
 
 
-@pytest.mark.parametrize("workers", [(2, 2), (0, 1)])
-def test_the_launcher_starts_the_script_again_with_the_seed_of_its_backup(workers, tmp_path):
+@pytest.mark.parametrize(
+    ("before", "after", "flag"), [(2, 2, "--max_restarts=2"), (0, 2, "--num_ps=1")]
+)
+def test_the_launcher_starts_the_script_again_with_the_seed(before, after, flag, tmp_path):
     write(tmp_path)
-    interrupt(tmp_path, workers[0])
-    log = start(tmp_path, workers[1])
-    assert log.count(RESTART) == 1 and "failed" not in log and "Traceback" not in log, log
+    interrupt(tmp_path, before)
+    log = run(tmp_path, workers=after, flags=[flag])
+    # Only an aggregator's detailed log records the first start's end as a failure.
+    assert log.count(RESTART) == 1 and not re.search(r"(?m)^(?!\[ps).*(failed|Traceback)", log), log
     assert_exact_uses(tmp_path)
 
 

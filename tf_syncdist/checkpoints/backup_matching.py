@@ -238,7 +238,8 @@ class _Matcher:
         """Decides whether a call without a valid backup may start from the beginning."""
         conflicts, context = self._conflicts, self._context
         invalid = [training for training in self.candidates if conflicts[training]]
-        invalid.sort(key=lambda training: self._known[training].number != self._call.number)
+        # Messages name the most similar one.
+        invalid.sort(key=lambda t: (len(conflicts[t]), self._known[t].number != self._call.number))
         for training in invalid:
             if not self._may_be_other_trial(training):
                 return BackupMatch(conflicting=[training], changes=conflicts[training])
@@ -281,7 +282,8 @@ class _Matcher:
             # Only the identity of such a checkpoint tolerates other rounding.
             found = [name for name in found if name != DATA]
         found += _changed_identity(stored, call, is_skipped)
-        if is_restart and not own.is_in_loop and EARLIER_CALL not in found:
+        is_same_call = is_same_model or _is_same_place(stored, call)
+        if is_restart and is_same_call and not own.is_in_loop and EARLIER_CALL not in found:
             found = [DATA] * own.experiment.has_other_examples(theirs.experiment)
         return found or [EARLIER_CALL] * (context.follows_outdated and not is_opened)
 

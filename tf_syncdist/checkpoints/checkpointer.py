@@ -25,6 +25,7 @@ from tf_syncdist.checkpoints.result_keeper import CallDescription
 from tf_syncdist.checkpoints.resumer import Resumer
 from tf_syncdist.checkpoints.save_effects import Logs, SaveEffects
 from tf_syncdist.checkpoints.save_machine import SaveMachine, SavePhase, SavePolicy
+from tf_syncdist.checkpoints.searches import ending_search
 from tf_syncdist.checkpoints.snapshot_taker import SnapshotTaker
 from tf_syncdist.checkpoints.trainee import SavedResult, Setting, TrainingInput
 from tf_syncdist.checkpoints.training_state import TrainingState as TrainingState
@@ -95,7 +96,8 @@ class Checkpointer:
             BackupError: If the job cannot save, or cannot tell from where to resume, or if another
                 job is using the directory.
         """
-        self._resumer.load()
+        with ending_search():
+            self._resumer.load()
 
     def stored_result(self, epochs: int) -> FitResult | None:
         """Returns the result in the loaded checkpoint, if a call with `epochs` has completed."""
@@ -120,7 +122,8 @@ class Checkpointer:
         Raises:
             BackupError: If the checkpoint does not match the model or `data`.
         """
-        self._resumer.restore_variables(epochs, data)
+        with ending_search():
+            self._resumer.restore_variables(epochs, data)
         restored = self._resumer.checkpoint
         if restored is not None and restored.first_epoch is not None:
             data = dataclasses.replace(data, first_epoch=restored.first_epoch)

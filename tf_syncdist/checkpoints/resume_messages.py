@@ -80,19 +80,21 @@ def other_experiment(
         why = "no `fit` call matches it" if theirs.is_complete else "an earlier version wrote it"
         origin = f"The backup {place} cannot be checked against the edited script, because {why}"
     text = f"{origin} ({_listed(found.changes)}). Nothing was trained or deleted."
-    if seed:
+    is_edited = bool(own.changed_sources(theirs))
+    has_other_examples = own.experiment.has_other_examples(theirs.experiment)
+    if seed and (has_other_examples or not (is_edited or own.generators == theirs.generators)):
         text += (
             " If the script splits or draws at random, run it again with the backup's seed, "
             f"{SEED_VARIABLE}={seed}, on all workers."
         )
-    elif not own.changed_sources(theirs) and own.experiment.has_other_examples(theirs.experiment):
+    elif has_other_examples and not is_edited:
         text += (
             " The script is unchanged, so its files have changed, or it splits them with a "
             "generator that has no seed, such as `np.random.default_rng()`."
         )
     return (
-        f"{text} Use another directory for a new experiment, or set {ACCEPT_VARIABLE}=1 to "
-        "continue that training despite the change."
+        f"{text} Undo the change, use another directory for a new experiment, or set "
+        f"{ACCEPT_VARIABLE}=1 to continue that training despite the change."
     )
 
 
@@ -109,17 +111,19 @@ def despite_changes(
         text += f" These changes take effect from now on: {', '.join(applied)}."
     if replaced:
         text += f" These have no effect, because the backup replaces them: {', '.join(replaced)}."
-    return text if found.edits else f"{text} The model, its training and its data are the same"
+    if found.edits:
+        return text
+    return f"{text} The training is the same. The history lacks any new metric for restored epochs"
 
 
 def outdated(found: BackupMatch, place: str, seed: str) -> str:
     count = len(found.outdated)
     others = f" and {count - 1} more" if count > 1 else ""
-    fix = f"run the script with {SEED_VARIABLE}={seed}, or " if seed else ""
+    fix = f", or set {SEED_VARIABLE}={seed} if it uses `random` or `np.random`" if seed else ""
     return (
         f"the backup is outdated, because it is of another trial ({_listed(found.changes)}), so "
         f"this `fit` call and the later ones train. Setting {place}{others} aside. To repeat the "
-        f"trials of a random search, {fix}seed its sampler"
+        f"trials of a random search, seed its sampler{fix}"
     )
 
 

@@ -235,7 +235,8 @@ class Resumer:
         if repeats_epoch:
             say(resume_messages.resized_input(checkpoint, self.resized(data.settings)))
         elif difference := input_settings.changed(checkpoint.settings, data.settings):
-            say(f"{difference}, so the result will differ from that of the original training")
+            if checkpoint.epoch < epochs:
+                say(f"{difference}, so the result will differ from that of the original training")
 
 
 def _warn_of_missing_workers(checkpoint: Checkpoint) -> None:

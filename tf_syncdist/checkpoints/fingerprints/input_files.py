@@ -9,19 +9,17 @@ from tf_syncdist.hashing import stable_hash
 _MAX_SIZES = 64
 
 
-def without_folder(paths: Sequence[object]) -> int | None:
+def without_folder(paths: Sequence[str | bytes]) -> int | None:
     """Hashes the names of some files, and a sample of their sizes; `None` unless they exist."""
-    if not len(paths) or not isinstance(paths[0], str | bytes):
-        return None
     try:
-        names = [os.fsdecode(path) for path in paths if isinstance(path, str | bytes)]
-        if os.sep not in names[0]:
-            return None
+        # A text with a slash need not be a path.
+        os.stat(paths[0])
+        names = [*map(os.fsdecode, paths)]
         if len(names) == 1 and os.path.isdir(names[0]):
             with os.scandir(names[0]) as entries:
                 return _of_files(sorted(entry.path for entry in entries))
         return _of_files(names)
-    except OSError, ValueError:
+    except OSError, TypeError, ValueError:
         return None
 
 

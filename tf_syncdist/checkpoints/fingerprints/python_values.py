@@ -151,7 +151,7 @@ class ValueWalk:
     def _of_array(self, array: Any) -> int:
         is_tensor_of_texts = isinstance(array, tf.Tensor) and array.dtype == tf.string
         if is_tensor_of_texts or (isinstance(array, np.ndarray) and array.dtype.kind in "OSU"):
-            if found := self._of_files(np.ravel(np.asarray(array, object))):
+            if found := self._of_files(np.ravel(array)):
                 return found
         if id(array) not in self._checksums:
             self._checksums[id(array)] = array, array_hashes.checksum(array)

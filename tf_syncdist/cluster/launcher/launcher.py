@@ -257,7 +257,8 @@ class LaunchedJob:
         """Ends the job's first start; see `checkpoints/seed_restart.py`."""
         self.relay.say("starting the script again with the random seed of its backup")
         self._seed = seed
-        self._to_reseed = [task for task in self.tasks if task.goes_on or task is ended]
+        # An aggregator may have exited before its workers have.
+        self._to_reseed = [t for t in self.tasks if t.goes_on or t is ended or t.task_type == "ps"]
         self._stop_all(signal.SIGTERM, signal.SIGKILL)
         # The other workers are exiting too.
         self._next_signal_at = self.clock() + self._grace_seconds
