@@ -3,7 +3,7 @@
 `released/5cffa066` is the working directory of programs/released_folds.py, which ran with that
 commit on PYTHONPATH and with INTERRUPT=1. `released/7a305c9f` stems likewise from
 programs/released_stages.py, `released/66acf5f9` from programs/released_gather.py, and
-`released/695d19d3`, `75b95427`, `45f04fc7`, `e1c09790`, `070333cd` and `e3d51788` from
+`released/695d19d3`, `75b95427`, `45f04fc7`, `e1c09790`, `070333cd`, `e3d51788` and `e8bed77a` from
 programs/released_subclassed.py.
 """
 
@@ -100,10 +100,10 @@ def test_format_4_restores_an_unseeded_subclassed_model_and_its_callbacks(tmp_pa
     "commit",
     [
         *(pytest.param(c, marks=pytest.mark.release) for c in ("75b95427", "45f04fc7", "e1c09790")),
-        *("070333cd", "e3d51788"),
+        *("070333cd", "e3d51788", "e8bed77a"),
     ],
 )
-def test_the_files_of_formats_3_to_6_resume(commit, tmp_path):
+def test_the_files_of_formats_3_to_7_resume(commit, tmp_path):
     shutil.copytree(HERE / "released" / commit, tmp_path, dirs_exist_ok=True)
     log = run(tmp_path, program="released_subclassed.py")
     assert log.count(RESTORED) == 1 and "resuming in epoch 4" in log and "outdated" not in log, log
