@@ -166,17 +166,16 @@ def _outcome(draw: Draw, folder: Path, epochs: dict[int, int]) -> Outcome:
     )
 
 
-def _later_resume(draw: Draw, seed: int) -> Draw:
-    """Turns a draw into a job of two workers that resumes within an epoch after its first."""
+def _later_resume(draw: Draw, seed: int, workers: int) -> Draw:
+    """Turns a draw into a job that resumes within an epoch after its first."""
     interruption, step = RESUMES[seed % 2], 1 + seed % 3
-    return dataclasses.replace(
-        draw, interruption=interruption, epoch=draw.epoch or 1, step=step, save_freq=1, workers=2
-    )
+    position = {"interruption": interruption, "epoch": draw.epoch or 1, "step": step}
+    return dataclasses.replace(draw, **position, save_freq=1, workers=workers)
 
 
-def _report(seed: int, directory: Path, only_resumes: bool) -> str:
+def _report(seed: int, directory: Path, resuming: int | None) -> str:
     """Prints the differences of a seed's draw, and returns "right", "explained" or "fault"."""
-    draw = _later_resume(draw_from(seed), seed) if only_resumes else draw_from(seed)
+    draw = _later_resume(draw_from(seed), seed, resuming) if resuming else draw_from(seed)
     try:
         differences = differences_of(draw, directory)
     except AssertionError as failed_job:
@@ -195,7 +194,9 @@ def main() -> None:
     parser.add_argument("--first", type=int, default=0, help="the first seed")
     parser.add_argument("--count", type=int, default=100, help="the number of draws")
     parser.add_argument("--keep", type=Path, help="keep the jobs' output in this directory")
-    parser.add_argument("--resumes", action="store_true", help="resume within a later epoch")
+    parser.add_argument(
+        "--resumes", type=int, help="only resume this many workers, in a later epoch"
+    )
     given = parser.parse_args()
     # As in conftest.py; it saves a tenth of the CPU time.
     os.environ.setdefault("TF_ENABLE_ONEDNN_OPTS", "0")
