@@ -39,6 +39,9 @@ DRAWS = {
         normalization="trainable",
         random_layer="pipeline",
     ),
+    "second_fit_that_reuses_the_trace_of_a_restored_one": Draw(
+        interruption="sigterm", epoch=4, step=2, fits=2, observers=("LateSetting",)
+    ),
     "step_counter_of_a_restarted_chief": Draw(
         interruption="restart_chief", epoch=1, step=2, rate="StepCounter", counter="class"
     ),

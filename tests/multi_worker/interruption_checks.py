@@ -125,7 +125,7 @@ def _steps_with_wrong_examples(
             own, allowed = shares[step - 1], wanted[step - 1] > 0
             used = own > 0
             is_right = used.sum() == allowed.sum()
-            is_right = is_right and np.allclose(own[used], 1 / used.sum(), _TOLERANCE)
+            is_right = is_right and np.allclose(own[used], wanted[step - 1].max(), _TOLERANCE)
             if not is_right or np.any(used & (~allowed if has_same_order else seen)):
                 wrong.append(step)
             seen |= used

@@ -18,6 +18,9 @@ from tf_syncdist.data.order.input_order import StateJournal
 from tf_syncdist.tf_internals import layer_adapter, variables
 from tf_syncdist.transport.collectives import value_trees
 
+# An attribute of a train function: the `ModelValues` for its trace, or `None` once that is made.
+_OWED_TRACE = "tf_syncdist_owed_trace"
+
 
 class ModelValues:
     """Those attributes of a model's layers and optimizers that the callbacks' code mentions.
@@ -44,6 +47,9 @@ class ModelValues:
 
     def restore_traced(self, traced: Change | None) -> None:
         self.traced, self._is_restored = traced, True
+        if self._step is not None and not self._has_stepped:
+            # If this `fit` is only restored, a later one makes the trace that it had made.
+            vars(self._step).setdefault(_OWED_TRACE, self)
 
     def before_step(self, model: keras.Model) -> None:
         """Records the values for a new trace, or gives a resumed one those of the original."""
@@ -51,14 +57,15 @@ class ModelValues:
         if step is self._step and not is_first:
             return
         is_original, self._step = step is self._step, step
-        current, _ = self.baseline.read()
         if not (is_original and self._is_restored) or model.run_eagerly:
-            self.traced = current
-        elif self.traced != current:
+            self.traced, _ = self.baseline.read()
+        first = vars(step).get(_OWED_TRACE) or self
+        vars(step)[_OWED_TRACE] = None
+        if first.traced != first.baseline.read()[0] and not model.run_eagerly:
 
             def first_step(iterator: Any) -> Any:
                 model.train_function = step
-                with _temporarily(self.baseline, self.traced):
+                with _temporarily(first.baseline, first.traced):
                     return step(iterator)
 
             model.train_function = first_step
