@@ -10,6 +10,7 @@ from ..multi_worker.programs.interruption_grammar import Draw
 pytestmark = pytest.mark.timeout(1250)
 
 DRAWS = {
+    # The second call reuses the trace of the first, which the resumed job only restores.
     "unseeded_subclassed_model_with_two_fits": Draw(
         interruption="sigterm",
         epoch=4,
@@ -19,6 +20,7 @@ DRAWS = {
         seeded=False,
         fits=2,
         shuffle=True,
+        observers=("LateSetting",),
     ),
     "records_with_steps_per_epoch_and_no_repeat": Draw(
         interruption="sigkill",
@@ -38,9 +40,6 @@ DRAWS = {
         shuffle=True,
         normalization="trainable",
         random_layer="pipeline",
-    ),
-    "second_fit_that_reuses_the_trace_of_a_restored_one": Draw(
-        interruption="sigterm", epoch=4, step=2, fits=2, observers=("LateSetting",)
     ),
     "step_counter_of_a_restarted_chief": Draw(
         interruption="restart_chief", epoch=1, step=2, rate="StepCounter", counter="class"

@@ -20,8 +20,11 @@ import numpy as np
 import pytest
 
 import tf_syncdist
+from tf_syncdist.checkpoints.backup_matching import BackupOwner
+from tf_syncdist.checkpoints.checkpoint import Checkpoint
+from tf_syncdist.checkpoints.fingerprints.call_fingerprint import CallInputs
 
-from ..multi_worker.harness import environment
+from ..multi_worker.harness import Processes
 from .scripts import RESTORED
 
 HERE = Path(__file__).parent
@@ -32,12 +35,14 @@ pytestmark = pytest.mark.skipif(
 
 
 def run(directory, status=0, program="released_folds.py", **variables):
-    # The fork server would add its own statements to the identity of each call.
-    command = [sys.executable, str(HERE / "programs" / program)]
-    options = {"cwd": directory, "env": environment() | variables, "timeout": 280}
-    ended = subprocess.run(command, capture_output=True, text=True, check=False, **options)
-    assert ended.returncode == status, ended.stderr
-    return ended.stderr
+    command = [str(HERE / "programs" / program)]
+    with Processes(directory) as processes:
+        # The fork server's own statements would be part of the identity of each call.
+        processes.start("job", command, variables | {"TF_SYNCDIST_TEST_HIDES_SERVER": "1"})
+        processes.wait(280, {"job": status})
+    log = processes.text("job")
+    (directory / "job.log").unlink()
+    return log
 
 
 def assert_best_models(directory, folds):
@@ -110,10 +115,19 @@ def test_the_files_of_formats_3_to_7_resume(commit, tmp_path):
     assert not (tmp_path / "backups").exists()
 
 
-def test_format_6_still_shows_another_batch_size(tmp_path):
-    shutil.copytree(HERE / "released" / "e3d51788", tmp_path, dirs_exist_ok=True)
-    log = run(tmp_path, program="released_subclassed.py", BATCH_SIZE="4")
-    assert "another trial (changed: the argument `batch_size`" in log and RESTORED not in log, log
+def test_format_6_keeps_the_hashes_that_still_compare():
+    file = max((HERE / "released" / "e3d51788" / "backups").iterdir())
+    stored = BackupOwner.parse(Checkpoint.from_bytes(file.read_bytes()).owner).fingerprint
+    model, x = keras.Sequential(), np.arange(24, dtype="float32").reshape(24, 1) / 32
+    model.compile("sgd", "mse")
+
+    def changes(**changed):
+        arguments = {"x": x, "y": x, "batch_size": 8}
+        own = CallInputs([model], arguments | changed).fingerprint()
+        return own.experiment.changes(stored.experiment)
+
+    assert changes() == []
+    assert changes(batch_size=4, y=-x) == ["the argument `batch_size`", "the training data"]
 
 
 def test_a_saved_model_loads_although_a_layer_names_a_moved_module():

@@ -2,12 +2,9 @@
 
 import json
 import re
-import subprocess
-import sys
 
 import pytest
 
-from ..multi_worker.harness import environment
 from .scripts import backups_in, run
 
 pytestmark = pytest.mark.timeout(900)
@@ -57,14 +54,7 @@ def interrupt(directory, workers):
 
 
 def start(directory, workers, status=0, **variables):
-    if workers:
-        return run(directory, workers=workers, status=status, variables=variables)
-    options = {"cwd": directory, "env": environment() | variables, "timeout": 280, "text": True}
-    ended = subprocess.run(
-        [sys.executable, "train.py"], capture_output=True, check=False, **options
-    )
-    assert ended.returncode == status, ended.stderr
-    return ended.stderr
+    return run(directory, workers=workers, status=status, variables=variables)
 
 
 def read(directory, name):
@@ -118,10 +108,10 @@ def test_a_split_that_no_seed_repeats_raises(tmp_path):
 
 def test_a_cache_that_an_edit_adds_keeps_the_position_in_the_epoch(tmp_path):
     write(tmp_path, "keras.utils.set_random_seed(0); rows = np.arange(32)")
-    interrupt(tmp_path, 2)
+    interrupt(tmp_path, 0)
     script = tmp_path / "train.py"
     script.write_text(script.read_text().replace(").shuffle(40)", ").cache().shuffle(40)"))
-    assert RESTART not in start(tmp_path, 2)
+    assert RESTART not in start(tmp_path, 1)
     assert_exact_uses(tmp_path)
 
 

@@ -170,6 +170,9 @@ def _prepare_worker(request: dict[str, Any], streams: list[int]) -> None:
 def _run_program(arguments: list[str]) -> None:
     """Does what `python ARGUMENTS` would."""
     sys.orig_argv = [sys.executable, *arguments]
+    if os.environ.get("TF_SYNCDIST_TEST_HIDES_SERVER"):
+        # The package ignores the frames of the standard library when it inspects the stack.
+        globals()["__name__"] = "runpy"
     # Through this variable, the workers of `tf_syncdist.run` find the caller's modules.
     python_path = os.environ.get("PYTHONPATH", "").split(os.pathsep)
     sys.path += [entry for entry in python_path if entry and entry not in sys.path]

@@ -1,5 +1,6 @@
 """The input of one call of `fit`, `evaluate` or `predict`, in any form that Keras accepts."""
 
+import contextlib
 import dataclasses
 import functools
 import math
@@ -16,9 +17,10 @@ from tf_syncdist.data.batches import example_hashes
 from tf_syncdist.data.input_plan import FitInput, InputStart
 from tf_syncdist.data.iterators import WorkerDataset
 from tf_syncdist.data.order import own_data, own_generators, reordering
+from tf_syncdist.data.order.callback_draws import CallbackDraws as CallbackDraws
 from tf_syncdist.data.order.input_order import InputOrder, Inputs
 from tf_syncdist.data.order.outline import Outline, outline_of
-from tf_syncdist.data.peeking import read_first
+from tf_syncdist.data.peeking import generator_states, read_first
 from tf_syncdist.data.py_datasets import OrderedPyDataset, replay_validations
 from tf_syncdist.data.py_datasets import Window as Window
 from tf_syncdist.data.seeking.pipeline_facts import has_generator_source
@@ -266,6 +268,17 @@ class CallInput:
             return int(self.data.cardinality()) < 0 and has_generator_source(self.data)
         return fit.is_generator
 
+    def pause_generators(self, draws: CallbackDraws, until: contextlib.ExitStack) -> bool:
+        """Lets `draws` pause the training input's generators; returns whether it has any."""
+        data = self.arguments.get("x")
+        if isinstance(data, types.GeneratorType):
+            self.arguments["x"] = draws.pausing(data)
+            return True
+        states = generator_states(data) if isinstance(data, tf.data.Dataset) else []
+        for state in states:
+            until.enter_context(input_adapter.wrapping_generator(state, draws.call))
+        return bool(states)
+
     def takes_training_input(self) -> bool:
         """Returns whether the input being distributed is the training input; true once per fit."""
         if self.method != "fit" or self.has_input:
@@ -305,6 +318,14 @@ def loop_inputs(dataset: tf.data.Dataset) -> Inputs:
     is_own = sharding.is_per_worker(dataset)
     sketch = None if is_own else example_hashes.sketch_of_tables(_tables_of(dataset))
     return Inputs([dataset], is_per_worker=is_own, outline=outline_of(dataset), sketch=sketch)
+
+
+def sketch_of_input(leaves: list[Any]) -> pb.ExampleSketch:
+    """Summarizes the examples of a dataset, or of some arrays, if they are in memory."""
+    if len(leaves) == 1 and isinstance(leaves[0], tf.data.Dataset):
+        return example_hashes.sketch_of_tables(_tables_of(leaves[0]))
+    columns = example_hashes.columns_of_arrays(leaves)
+    return example_hashes.sketch_of_tables([columns] if columns else [])
 
 
 def _tables_of(dataset: tf.data.Dataset) -> list[example_hashes.Columns]:

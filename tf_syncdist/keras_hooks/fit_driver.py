@@ -28,7 +28,7 @@ from tf_syncdist.keras_hooks.generator_pauses import GeneratorPauses
 from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.keras_hooks.keras_result import KerasResult, LegacyResult
 from tf_syncdist.keras_hooks.resumable_fit import BackupCallback, ResumableFit
-from tf_syncdist.keras_hooks.script_checks import batch_logs, step_resources, training_settings
+from tf_syncdist.keras_hooks.script_checks import batch_logs, training_settings
 from tf_syncdist.keras_hooks.shared_files import each_callback
 from tf_syncdist.keras_hooks.strategy_hooks import StrategyHooks
 from tf_syncdist.tf_internals import epoch_iterators, overriding, variables
@@ -110,16 +110,6 @@ class FitDriver:
         elif self._worker.member is not None:
             departures.record(exit_of=self._index)
             say(f"worker {self._index} has called `sys.exit(0)` in `fit`, which ends the job")
-
-    def check_traced_step(self, call: KerasCall | None) -> None:
-        """Raises if a backup or this worker's restart would lose state that the step changes."""
-        if call is not self._call or call.is_legacy or not (self.resumable or self.is_late):
-            return
-        is_divided = self._worker.role.num_workers > 1 and not call.is_undivided
-        graph, roots = tf.compat.v1.get_default_graph(), self._result.state.trainee.roots()
-        if write := step_resources.unsaved_write(graph, roots, is_divided):
-            loser = "A restarted worker" if self.is_late else "`BackupAndRestore`"
-            raise ValueError(f"{loser} cannot restore all state of this model: its step {write}.")
 
     def _record_weights(self) -> None:
         if self._call.model.built:

@@ -16,7 +16,7 @@ from tf_syncdist.keras_hooks.fit_driver import FitDriver
 from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.keras_hooks.loader_shield import shielding_loaders
 from tf_syncdist.keras_hooks.resumable_fit import BackupCallback, ResumableFit
-from tf_syncdist.keras_hooks.script_checks import common_warnings
+from tf_syncdist.keras_hooks.script_checks import common_warnings, step_resources
 from tf_syncdist.keras_hooks.shared_files import SharedFiles, each_callback
 from tf_syncdist.step.batch_statistics import BatchStatistics
 from tf_syncdist.step.step_tracing import StepTracer
@@ -133,6 +133,19 @@ class FitHooks:
 
     def end_fit(self) -> None:
         """Hook that is called after the last epoch, before the user's `on_train_end` callbacks."""
+
+    def check_traced_step(self, call: KerasCall | None) -> None:
+        """Raises if a backup or this worker's restart would lose state that the step changes."""
+        driver = self.driver
+        if driver is None or call is None or call.method != "fit" or call.is_legacy:
+            return
+        if tf.executing_eagerly() or not (driver.resumable or driver.is_late):
+            return
+        is_divided = self.worker.role.num_workers > 1 and not call.is_undivided
+        graph, roots = tf.compat.v1.get_default_graph(), [call.model.train_step, call.model]
+        if write := step_resources.unsaved_write(graph, roots, is_divided):
+            loser = "A restarted worker" if driver.is_late else "`BackupAndRestore`"
+            raise ValueError(f"{loser} cannot restore all state of this model: its step {write}.")
 
     # Around a method.
 

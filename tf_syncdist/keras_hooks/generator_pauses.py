@@ -1,16 +1,13 @@
 """Decides around which hooks of a `fit` the input's generator pauses; see `callback_draws.py`."""
 
-import types
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 import keras
 import tensorflow as tf
 
-from tf_syncdist.data import peeking
-from tf_syncdist.data.order.callback_draws import CallbackDraws
+from tf_syncdist.data.call_input import CallbackDraws
 from tf_syncdist.keras_hooks.keras_call import KerasCall
-from tf_syncdist.tf_internals import input_adapter
 from tf_syncdist.tf_internals.known_code.reachable import reachable
 from tf_syncdist.worker.membership import say
 
@@ -27,20 +24,14 @@ class GeneratorPauses:
 
     def install(self, call: KerasCall, callbacks: Sequence[Any]) -> None:
         """Wraps the generators of the training input until the call ends."""
-        data, is_dataset = call.arguments.get("x"), isinstance(call.data, tf.data.Dataset)
-        states = peeking.generator_states(call.data) if is_dataset else []
         hooks = [*_hooks_of_script(callbacks, _BATCH_HOOKS + _EPOCH_HOOKS)]
-        if not hooks or not (states or isinstance(data, types.GeneratorType)):
-            return
-        reached = (value for hook in hooks for value in reachable(hook))
-        may_read_input = any(issubclass(type(value), tf.data.Dataset) for value in reached)
-        self._draws = draws = CallbackDraws(say, may_read_input)
-        self._has_batch_hooks = any(_hooks_of_script(callbacks, _BATCH_HOOKS))
-        self._spans_epochs = bool(call.arguments.get("steps_per_epoch"))
-        for state in states:
-            call.cleanup.enter_context(input_adapter.wrapping_generator(state, draws.call))
-        if isinstance(data, types.GeneratorType):
-            call.arguments["x"] = draws.pausing(data)
+        draws = CallbackDraws(say)
+        if hooks and call.pause_generators(draws, call.cleanup):
+            reached = (value for hook in hooks for value in reachable(hook))
+            draws.may_read_input = any(issubclass(type(v), tf.data.Dataset) for v in reached)
+            self._draws = draws
+            self._has_batch_hooks = any(_hooks_of_script(callbacks, _BATCH_HOOKS))
+            self._spans_epochs = bool(call.arguments.get("steps_per_epoch"))
 
     def before_batch_hook(self) -> None:
         self._has_begun = True

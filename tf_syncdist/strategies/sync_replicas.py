@@ -422,8 +422,7 @@ class SyncReplicasStrategy(KerasStrategy):
         try:
             with self._tracer.context.changed(extent=extent):
                 result = self._runners[request.kind].run(request)
-            if self._hooks.driver is not None and not tf.executing_eagerly():
-                self._hooks.driver.check_traced_step(request.call)
+            self._hooks.check_traced_step(request.call)
             return result
         except Exception:
             if request.call is not None:

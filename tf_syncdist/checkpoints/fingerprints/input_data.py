@@ -11,7 +11,7 @@ from tf_syncdist.checkpoints.fingerprints import pipeline_graphs
 from tf_syncdist.checkpoints.fingerprints.python_values import ValueWalk
 from tf_syncdist.checkpoints.fit_results import call_identity
 from tf_syncdist.data import sharding
-from tf_syncdist.data.batches import example_hashes
+from tf_syncdist.data.call_input import sketch_of_input
 from tf_syncdist.hashing import stable_hash
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
@@ -42,7 +42,7 @@ def describe(
                 pipeline_graphs.of_split(dataset),
                 pipeline_graphs.explicit_seeds(dataset),
             )
-        sketch = sketch or _sketch_of(leaves, dataset)
+        sketch = sketch or sketch_of_input(leaves)
         # A pipeline may shuffle its examples before it selects some.
         positions = [*sketch.positions] if dataset is None else []
         examples = Examples(
@@ -57,14 +57,6 @@ def describe(
 def _hashes(name: str, given: Any, walk: ValueWalk) -> dict[str, int]:
     digest, apart = walk.digest(given), walk.with_numbers | walk.with_seeds
     return {name: digest} | {key: one for key, one in walk.values.items() if key not in apart}
-
-
-def _sketch_of(leaves: list[Any], dataset: tf.data.Dataset | None) -> pb.ExampleSketch:
-    if dataset is None:
-        tables = [example_hashes.columns_of_arrays(leaves)]
-    else:
-        tables = [*map(example_hashes.columns_of_table, example_hashes.tables_of(dataset))]
-    return example_hashes.sketch_of_tables([table for table in tables if table])
 
 
 def _outline_of(leaf: Any) -> object:

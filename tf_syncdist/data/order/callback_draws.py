@@ -26,11 +26,13 @@ class CallbackDraws:
 
     Args:
         warn: Called with a message for the user.
+
+    Attributes:
         may_read_input: Whether a callback can iterate over the training dataset itself.
     """
 
-    def __init__(self, warn: Callable[[str], None], may_read_input: bool = False) -> None:
-        self._warn, self._may_read_input = warn, may_read_input
+    def __init__(self, warn: Callable[[str], None]) -> None:
+        self._warn, self.may_read_input = warn, False
         self._changed = threading.Condition()
         self._running = 0
         self._is_paused = self._has_given_up = False
@@ -42,7 +44,7 @@ class CallbackDraws:
 
     def call(self, function: Callable, *arguments: Any) -> Iterator[Any]:
         """Replaces a call of the function in `Dataset.from_generator`."""
-        if self._is_paused and self._may_read_input:
+        if self._is_paused and self.may_read_input:
             return iter(function(*arguments))
         return self.pausing(iter(self._run(function, *arguments)))
 
