@@ -76,6 +76,7 @@ def test_the_launcher_starts_the_script_again_with_the_seed(before, after, flag,
     log = run(tmp_path, workers=after, flags=[flag])
     # Only an aggregator's detailed log records the first start's end as a failure.
     assert log.count(RESTART) == 1 and not re.search(r"(?m)^(?!\[ps).*(failed|Traceback)", log), log
+    assert "would recur" not in log, log
     assert_exact_uses(tmp_path)
 
 

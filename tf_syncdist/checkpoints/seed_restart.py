@@ -6,6 +6,7 @@ workers exit there, and the launcher starts the script again with the seed in th
 
 import logging
 import os
+import signal
 from collections.abc import Collection, Mapping
 
 from tf_syncdist.checkpoints.backup_matching import BackupMatch, BackupOwner
@@ -16,7 +17,8 @@ class SeedRestart(SystemExit):
     """Ends a worker's script. A search that catches each trial's `Exception` must not continue."""
 
     def __init__(self, seed: str) -> None:
-        super().__init__(os.EX_TEMPFAIL)
+        # An error's status would fail the job, and with it a peer that has yet to find the seed.
+        super().__init__(128 + signal.SIGTERM)
         self.seed = seed
 
 
