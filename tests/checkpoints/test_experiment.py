@@ -161,6 +161,15 @@ def test_settings_may_follow_the_number_of_replicas_or_examples(change):
     assert conflicts(scaled(1), scaled(2, loss="mae", **change)) == ["the loss"]
 
 
+def test_other_replicas_do_not_excuse_another_split_in_python_code():
+    def batches(rows, size):
+        yield rows[:size]
+
+    first = call(x=batches(X[:300], 8))
+    assert conflicts(first, call(x=batches(X[:300], 16), replicas=2)) == []
+    assert conflicts(first, call(x=batches(X[100:], 16), replicas=2))
+
+
 def test_the_step_of_a_custom_loop_is_part_of_the_experiment():
     def loop(factor):
         def replica_step(x):

@@ -61,6 +61,7 @@ class Data(NamedTuple):
         split: A hash of what selects a part of the examples by position; 0 if all are used.
         order: A hash of what orders the examples, other than the state in a checkpoint.
         is_per_worker: Whether each worker has other examples.
+        arrays: The keys of `hashes` that stand for arrays or lists which Python code reads.
     """
 
     examples: Examples = Examples()
@@ -70,6 +71,7 @@ class Data(NamedTuple):
     split: int = 0
     order: int = 0
     is_per_worker: bool = False
+    arrays: Sequence[str] = ()
 
     def changes(self, stored: Data, name: str) -> list[str]:
         """Returns all that differs, apart from the folder of the files."""
@@ -94,8 +96,9 @@ class Data(NamedTuple):
             return not own.overlaps(theirs) and self.outline == stored.outline != 0
         if own.sequence != theirs.sequence:
             return not self.split and own.total == theirs.total
-        # The pipeline may hold a batch size or a shard that follows the number of replicas.
-        return has_other_replicas
+        # The pipeline may hold a batch size or a shard that follows the number of replicas, but
+        # the arrays of a `PyDataset` or a generator are its examples.
+        return has_other_replicas and set(self.arrays).isdisjoint(self.changes(stored, DATA))
 
 
 class Experiment(NamedTuple):

@@ -51,7 +51,8 @@ def describe(
         outline = stable_hash(map(_outline_of, leaves))
     is_per_worker = dataset is not None and sharding.is_per_worker(dataset)
     order = stable_hash([examples.sequence, seeds, walk.orders])
-    return Data(examples, hashes, moved, outline, split, order, is_per_worker), walk
+    arrays = sorted(walk.with_arrays)
+    return Data(examples, hashes, moved, outline, split, order, is_per_worker, arrays), walk
 
 
 def _hashes(name: str, given: Any, walk: ValueWalk) -> dict[str, int]:

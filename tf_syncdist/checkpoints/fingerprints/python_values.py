@@ -66,6 +66,7 @@ class ValueWalk:
         names: The global variables and attributes that the script's functions have mentioned.
         unchecked: Names what could not be described.
         with_numbers: The keys of `values` that hold a Python number.
+        with_arrays: Those that hold an array or a list.
         with_seeds: Those that hold a seed, which the script may draw in each start.
         has_paths: Whether the data names any files.
         orders: The order of each list of examples, which `values` leaves out.
@@ -77,6 +78,7 @@ class ValueWalk:
         self.names: set[str] = set()
         self.unchecked: set[str] = set()
         self.with_numbers: set[str] = set()
+        self.with_arrays: set[str] = set()
         self.with_seeds: set[str] = set()
         self.orders: list[int] = []
         self.has_paths = self._skips_folders = False
@@ -339,6 +341,8 @@ class ValueWalk:
                     self.with_seeds.add(key)
                 elif type(value) in (bool, int, float):
                     self.with_numbers.add(key)
+                elif isinstance(value, list) or array_hashes.is_array(value):
+                    self.with_arrays.add(key)
                 described = stable_hash([self._describe(value, names)])
                 self._values[key].append(described)
 
