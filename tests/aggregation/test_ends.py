@@ -124,6 +124,20 @@ def test_who_waits_in_a_pass_that_others_have_left_is_released() -> None:
     assert job.ended == {0: 5, 1: 6}, "it comes late to where the others have left"
 
 
+@pytest.mark.parametrize("reports_first", [True, False])
+def test_a_pass_includes_the_steps_of_a_worker_that_leaves_it_early(reports_first: bool) -> None:
+    """A straggler has a batch left, and Keras ends its epoch at the length of the first one."""
+    job = Job(3, needed=1)
+    if reports_first:
+        job.lack(0, 5)
+    assert send(job.rounds, 2, run=5).closed
+    job.rounds.finish(2, 5, 1, Outcome.CONTRIBUTED)
+    job.ends._on_enter_pass(2, pb.EnterPass(input_pass=1))
+    job.ends._on_enter_pass(2, pb.EnterPass(input_pass=6))
+    job.lack(1, 5)
+    assert job.ended[0] == 6
+
+
 def test_who_has_no_input_is_told_of_runs_without_an_exchange() -> None:
     """It cannot compute them, and the next exchange may be one of the next pass."""
     job = Job(2, needed=2)

@@ -12,6 +12,9 @@ _LOG_LINES = {
     pb.JOB_ENDS: "the job ends after {step} steps because worker {worker}'s script finished",
 }
 
+# A straggler that reports the end of an older pass than these restores a peer's state instead.
+_KEPT_PASSES = 64
+
 
 class Ends(JobPart):
     """Chooses the end step of input passes and of the job, and records it in the job metadata.
@@ -34,6 +37,8 @@ class Ends(JobPart):
         self._entered: dict[int, pb.EnterPass] = {}
         # The last step that each worker was allowed to skip since that message.
         self._passed: dict[int, int] = {}
+        # For each recent pass, how many steps the job had completed when the first worker left it.
+        self._left_at: dict[int, int] = {}
 
     @property
     def is_over(self) -> bool:
@@ -83,10 +88,12 @@ class Ends(JobPart):
             if self._quorum.allows(there):
                 self._quorum.write(entered_pass=input_pass)
         if input_pass > self._pass:
+            earlier = [*self._left_at.items()][-_KEPT_PASSES:]
+            self._left_at = dict(earlier) | {self._pass: self._rounds.runs_over}
             without_input = self._without_input()
             if without_input and self._step_of(pb.PASS_ENDS, self._pass) is None:
                 # The workers without input are waiting for this decision.
-                self._write(pb.PASS_ENDS, self._pass, min(without_input.values()))
+                self._end_abandoned(self._pass, min(without_input.values()))
             self._pass = input_pass
             self._rounds.expect_input()
         if not message.HasField("end") or worker not in self._roster.expected:
@@ -95,14 +102,22 @@ class Ends(JobPart):
             self._rounds.do_without_input(worker, message.end, message.counts_as_zeros)
             self.decide()
         elif self._step_of(pb.PASS_ENDS, input_pass) is None:
-            # The workers that are already in a newer pass did not execute this step.
-            self._write(pb.PASS_ENDS, input_pass, message.end)
+            self._end_abandoned(input_pass, message.end)
         elif all(self._is_past(w, message) for w in self._roster.counted):
             # End the pass earlier: no worker has input for the remaining steps.
             last = max(message.end, self._rounds.furthest)
             if last < (self._step_of(pb.PASS_ENDS, input_pass) or 0):
                 self._write(pb.PASS_ENDS, input_pass, last)
         return self._rounds.tick(self._clock())
+
+    def _end_abandoned(self, input_pass: int, first_without_input: int) -> None:
+        """Ends a pass that a worker has left before its own input ended.
+
+        Keras does that after as many steps as the first epoch had. The steps that the worker has
+        completed until then belong to the pass, so the workers without input must replay them.
+        """
+        step = max(first_without_input, self._left_at.get(input_pass, 0))
+        self._write(pb.PASS_ENDS, input_pass, step)
 
     def decide(self) -> None:
         """Chooses the step at which the input pass ends, once no worker has input left.
