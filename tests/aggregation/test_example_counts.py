@@ -217,7 +217,7 @@ def test_more_than_a_fifth_gets_one_warning_with_the_option_that_keeps_them():
     (late,) = warnings(3, {2: LACKS}, LearnedCutoff())
     assert "left out 33.3 %" in late and 'use `worker_shares="auto"`.' in late
     (absent,) = warnings(4, {2: LACKS}, BackupWorkers(0))
-    assert "1200 absent" in absent and "To keep them, remove `min_workers`" in absent
+    assert "1200 absent" in absent and "To keep them, remove `skip_lost_examples`" in absent
     assert "learning rate" in warnings(4, {2: WITHHELD}, BackupWorkers(0))[0]
     assert not warnings(6, {2: LACKS}, LearnedCutoff())
 

@@ -13,6 +13,7 @@ pytestmark = pytest.mark.timeout(900)
 COUNT, BATCH = 60, 4
 # The number of batches in a pass.
 PASS = COUNT // BATCH
+SKIPPING = {"min_workers": 1, "skip_lost_examples": True}
 
 
 def run(folder, cases, workers=2, **arguments):
@@ -68,7 +69,7 @@ def test_resumed_workers(tmp_path):
 )
 def test_a_restarted_worker_catches_up_although_input_limits_the_job(tmp_path, cases, options):
     # The survivor must keep training, or there would be nothing to catch up with.
-    log, results = run(tmp_path, cases, options=options | {"min_workers": 1})
+    log, results = run(tmp_path, cases, options=options | SKIPPING)
     assert log.count("continuing with 1 of 2 workers") >= len(cases)
     for case, (batches, expected) in results.items():
         assert batches == expected, case
@@ -78,7 +79,7 @@ def test_a_restarted_worker_catches_up_although_input_limits_the_job(tmp_path, c
 def test_a_restarted_worker_reads_the_jobs_data_in_its_order_or_is_refused(tmp_path):
     cases = ["threads", "files"]
     short = ["short_threads", "short_shuffled"]
-    log, results = run(tmp_path, [*cases, *short, "counter"], options={"min_workers": 1})
+    log, results = run(tmp_path, [*cases, *short, "counter"], options=SKIPPING)
     # A pass has an epoch of ten steps and one of five.
     threads, shuffled = (last_pass(results[case][0]) for case in short)
     assert is_pass(threads) and len(set(sum(shuffled[:10], []))) == 10 * BATCH
@@ -91,7 +92,7 @@ def test_a_restarted_worker_reads_the_jobs_data_in_its_order_or_is_refused(tmp_p
 
 @pytest.mark.skipif(not importlib.util.find_spec("torch"), reason="needs torch")
 def test_a_restarted_worker_follows_the_shuffles_of_a_torch_loader(tmp_path):
-    log, results = run(tmp_path, ["torch", "torch_unseeded"], options={"min_workers": 1})
+    log, results = run(tmp_path, ["torch", "torch_unseeded"], options=SKIPPING)
     assert log.count("continuing with 1 of 2 workers") >= len(results)
     for case, (batches, _) in results.items():
         before, last = batches[-2 * PASS : -PASS], batches[-PASS:]

@@ -29,7 +29,8 @@ _FALSE_ALARMS = ("read different data", "examples differently", "cannot join")
 
 def faults_in(folder, seeds, workers, whole_batches, shares=None, restart=None):
     """Runs some cases in one job; returns a line for each fault."""
-    options = {"whole_batches": whole_batches, "worker_shares": shares, "min_workers": 1}
+    options = {"whole_batches": whole_batches, "worker_shares": shares}
+    options |= {"min_workers": 1, "skip_lost_examples": True}
     flags = {"directory": str(folder), "seeds": list(seeds), "restart": restart, "options": options}
     launch = ["-m", "tf_syncdist.launch", f"--num_workers={workers}", "--max_restarts=1"]
     with worker_slots.reserved(workers), Processes(folder, warns=["missing"]) as job:

@@ -41,6 +41,7 @@ DEFAULTS: dict[str, Any] = {
     "history_rounds": 4,
     "history_bytes": 0,
     "min_workers": 1,
+    "skip_lost_examples": False,
     "connection": options.ConnectionOptions.checked(
         {
             "insecure": True,

@@ -85,6 +85,21 @@ def test_automatic_shares_accept_only_a_learned_time_limit_without_a_divided_sou
         ReplicaOptions(**given | {"cutoff": LearnedCutoff(min_gain=None)})
 
 
+@pytest.mark.parametrize("min_workers", [None, 2])
+def test_only_its_own_argument_lets_a_job_skip_lost_examples(min_workers):
+    role, given = role_of(False, False), DEFAULTS | SETTINGS["list"][0] | {"cutoff": FullSync()}
+    waiting, skipping = (
+        ReplicaOptions(**given | {"min_workers": min_workers, "skip_lost_examples": skips})
+        .session_config(role, "S")
+        .hello(0, 1)
+        for skips in (False, True)
+    )
+    assert waiting.waits_for_absent and not skipping.waits_for_absent
+    assert "skip_lost_examples=True" in option_mismatch(skipping, waiting)
+    with pytest.raises(ValueError, match="Received: skip_lost_examples='no'. Pass"):
+        ReplicaOptions(**given | {"skip_lost_examples": "no"})
+
+
 def test_the_aggregator_gets_the_options_whatever_the_strategy_is_called():
     role = role_of(False, False)
     hello = chosen(role, "auto", "low_rank").session_config(role, "Subclass").hello(0, 1)

@@ -102,7 +102,7 @@ def remedy(job: Traits, cause: str = "late") -> str:
         policy = ", or 'mixed_bfloat16', which needs no loss scaling" if cause == "overflow" else ""
         return f"Check the input for missing values, and try a lower learning rate{policy}"
     if cause == "absent":
-        return "To keep them, remove `min_workers`, `backup_workers`, `cutoff` and `partial`"
+        return "To keep them, remove `skip_lost_examples`, `backup_workers`, `cutoff` and `partial`"
     option = Trait.PARTIAL if Trait.PARTIAL in job else Trait.CUTOFF
     change = advise(Problem.SLOW_HOST, job)
     shares = f"If a machine is slow, use {change}. " if change else ""

@@ -47,6 +47,7 @@ class ReplicaOptions:
     history_rounds: int
     history_bytes: int
     min_workers: int | None
+    skip_lost_examples: bool
     timeline: str | None
     connection: ConnectionOptions
     default_propagation: Propagation = FifoPropagation()
@@ -58,6 +59,7 @@ class ReplicaOptions:
         options.check_range("history_rounds", self.history_rounds, 0)
         options.check_range("history_bytes", self.history_bytes, 0)
         options.check_choice("nonfinite", self.nonfinite, POLICIES)
+        options.check_flag("skip_lost_examples", self.skip_lost_examples)
         check(self._received(), are_in_effect=False)
 
     def _received(self, role: ClusterRole | None = None, num_devices: int = 1) -> dict[Trait, str]:
@@ -223,6 +225,7 @@ class ReplicaOptions:
             "whole_batches": False,
             "synchronize_batch_norm": None,
             "exact": True,
+            "skip_lost_examples": False,
         }
         for name, default in defaults.items():
             strategy += "" if (value := getattr(self, name)) == default else f"({name}={value})"
@@ -233,7 +236,7 @@ class ReplicaOptions:
             deterministic=self.deterministic,
             min_workers=self._min_workers,
             repeats_rounds=self.repeats_rounds,
-            waits_for_absent=self.repeats_rounds and self.min_workers is None,
+            waits_for_absent=self.repeats_rounds and not self.skip_lost_examples,
             propagation=serialize_propagation(self.propagation),
             credit_bytes=getattr(self.propagation, "credit_bytes", 0),
             steps_ahead=int(self.is_prioritized or self._defers_by_default),

@@ -73,9 +73,7 @@ class SyncReplicasStrategy(KerasStrategy):
     learning rate needs no scaling. `evaluate`, `predict` and `save` run locally on the worker that
     calls them.
 
-    All arguments are optional. They are listed in four groups: stragglers and fault tolerance
-    (starting at `backup_workers`), communication (`transport`), security (`insecure`) and
-    monitoring (`print_report`). docs/options.md has settings for common situations, and shows which
+    All arguments are optional. docs/options.md has settings for common situations, and shows which
     options work together.
 
     Args:
@@ -120,9 +118,10 @@ class SyncReplicasStrategy(KerasStrategy):
             computes the whole batch, which gains no speed. With `False`, each replica computes the
             step on its own examples, as with `backup_workers`, `partial`, or a `cutoff` without
             `worker_shares`. See docs/keras.md. Default: `True`.
-        min_workers: Training pauses while fewer workers than this are connected. With any value,
-            the job also skips an absent worker's examples if no other worker can take them, as with
-            `whole_batches` or a custom loop. Default: `None`, which waits for that worker or fails.
+        min_workers: Training pauses while fewer workers than this are connected. Default: 1.
+        skip_lost_examples: Whether to continue without an absent worker's examples if no other
+            worker can take them, as with `whole_batches` or a custom loop. Default: `False`, which
+            waits for that worker or fails. See docs/guarantees.md.
         detection_seconds: Heartbeat timeout. The job stops waiting for a worker that has been
             unresponsive for this long, and readmits it as soon as it responds. Detection is faster
             if steps are short (down to 1 s) or the worker's machine is lost. Increase it if
@@ -175,8 +174,7 @@ class SyncReplicasStrategy(KerasStrategy):
         tls_cert: Path of this task's certificate (PEM). Together with `tls_key` and `tls_ca`, it
             enables TLS on all connections; docs/security.md shows how to create the files. An empty
             string means no certificate. Default: `TF_SYNCDIST_TLS_CERT`.
-        tls_key: Path of the certificate's private key (PEM, without a password). Default:
-            `TF_SYNCDIST_TLS_KEY`.
+        tls_key: Path of its private key (PEM, no password). Default: `TF_SYNCDIST_TLS_KEY`.
         tls_ca: Path of the CA certificate (PEM) that signed the certificates of all tasks. Default:
             `TF_SYNCDIST_TLS_CA`.
         token: A shared secret that every task must have to join the job. Default:
@@ -247,6 +245,7 @@ class SyncReplicasStrategy(KerasStrategy):
         history_rounds: int = 4,
         history_bytes: int = 512 * 2**20,
         min_workers: int | None = None,
+        skip_lost_examples: bool = False,
         detection_seconds: float = 3.0,
         limit_gbps: float | None = None,
         timeline: str | None = None,
@@ -278,6 +277,7 @@ class SyncReplicasStrategy(KerasStrategy):
             history_rounds=history_rounds,
             history_bytes=history_bytes,
             min_workers=min_workers,
+            skip_lost_examples=skip_lost_examples,
             timeline=timeline,
             connection=ConnectionOptions.checked(locals()),
         )

@@ -50,6 +50,13 @@ def check_choice(name: str, value: object, choices: Collection) -> None:
         raise ValueError(f"`{name}` must be one of {tuple(choices)}. Received: {name}={value!r}.")
 
 
+def check_flag(name: str, value: object) -> None:
+    if value not in (False, True):
+        raise ValueError(
+            f"`{name}` must be a boolean. Received: {name}={value!r}. Pass `True` or `False`."
+        )
+
+
 def check_range(name: str, value: float, least: float, most: float = math.inf) -> None:
     if not least <= value <= most:
         allowed = f"at least {least}" if most == math.inf else f"from {least} to {most}"

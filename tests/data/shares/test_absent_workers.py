@@ -9,7 +9,12 @@ pytestmark = pytest.mark.timeout(600)
 
 COUNT, BATCH = 288, 12
 LATER = ["cached", "py_dataset", "arrays"]
-OPTIONS = {"worker_shares": "auto", "whole_batches": True, "min_workers": 1}
+OPTIONS = {
+    "worker_shares": "auto",
+    "whole_batches": True,
+    "min_workers": 1,
+    "skip_lost_examples": True,
+}
 JOBS = {
     "fleet": {
         "workers": 3,

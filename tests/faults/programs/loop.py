@@ -15,7 +15,7 @@ def main() -> None:
     for name in arguments.get("begins_after", {}).get(member.LIFE.name, ()):
         member.hold(name)
     strategy = tf_syncdist.SyncReplicasStrategy(
-        arguments.get("backup_workers", 0), **member.PATIENCE
+        arguments.get("backup_workers", 0), skip_lost_examples=True, **member.PATIENCE
     )
     model, optimizer = member.model_and_optimizer(strategy)
     trace = member.Trace(strategy, optimizer, model.trainable_variables)

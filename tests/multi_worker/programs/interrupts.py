@@ -88,7 +88,7 @@ if arguments.get("connect"):
     # Nobody serves at the address.
     signal_me(1)
 # The custom loop continues without its victim.
-strategy = tf_syncdist.SyncReplicasStrategy(**task.PATIENCE, min_workers=1)
+strategy = tf_syncdist.SyncReplicasStrategy(**task.PATIENCE, skip_lost_examples=True)
 if "wait_less" in arguments:
     task.wait_less(strategy, arguments["wait_less"])
 worker = strategy.worker_index

@@ -35,7 +35,7 @@ else:
     # The job's own choice depends on the machine's speed. A fixed sequence has all transitions.
     JobState.is_layered = lambda _, step: step % 5 > 0
     replica_options.spans_hosts = lambda role: True
-    # Without `min_workers`, the job repeats a round in which it loses a worker.
+    # The job must not pause when it loses a worker.
     options = {} if IS_LATE else {"min_workers": None}
     strategy = task.sync_replicas(
         bucket_bytes=None, transport="tcp", detection_seconds=60.0, **options

@@ -24,8 +24,8 @@ from tf_syncdist.transport.session.session import Session
 _CANNOT_REJOIN = (
     "Worker {} cannot rejoin without changing the result: its {} lost, and the other workers "
     "cannot take over its part of this input. Restart the whole job; with `BackupAndRestore`, it "
-    "resumes from the last backup. To continue inexactly instead, pass `min_workers` to the "
-    "strategy."
+    "resumes from the last backup. To continue inexactly instead, pass `skip_lost_examples=True` "
+    "to the strategy."
 )
 
 

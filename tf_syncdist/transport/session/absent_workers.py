@@ -29,5 +29,5 @@ def check_can_return(link: Link) -> None:
                 "workers cannot take over its part of this input. Run the same command again; with "
                 "`BackupAndRestore`, it resumes from the last backup. To survive such a failure, "
                 "launch the job with --max_restarts. To skip a lost worker's examples instead, "
-                "pass `min_workers` to the strategy."
+                "pass `skip_lost_examples=True` to the strategy."
             )
