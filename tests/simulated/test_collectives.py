@@ -66,10 +66,13 @@ class ScriptHost(FitHost):
 class ScriptJob(FitJob):
     host_type = ScriptHost
 
-    def __init__(self, seed, layout, script, **options):
+    def __init__(self, seed, layout, script, loses_none=True, **options):
         settings = Settings((), compute_seconds=0.5, **LAYOUTS[layout], **options)
         super().__init__(seed, settings, None)
-        self.script = script
+        self.script, self.loses_none = script, loses_none
+
+    def config(self, host):
+        return super().config(host)._replace(skips_lost_examples=not self.loses_none)
 
     def _direct(self):
         while any(host.runs_done is None and not host.is_lost for host in self.hosts):
@@ -94,7 +97,7 @@ def call(host, method, place, events):
         return host.calls.broadcast(own, "script", None)
     elif method == "all_gather":
         values = host.calls.all_gather(own, "script", None)
-        assert {value[0] for value in values} >= {1, 3}
+        assert {value[0] for value in values} >= ({0, 1, 2, 3} if host.job.loses_none else {1, 3})
         return tuple(values)
     elif method == "chief_first":
         with host.calls.chief_first("script", None):
@@ -149,7 +152,7 @@ def test_all_workers_get_the_same_result(fault, method, seed):
             assert (fault, method) == ("failover", "broadcast") and "chief left" in str(error)
             results[place][host] = "no chief"
 
-    run(seed, layout, script)
+    run(seed, layout, script, loses_none=fault not in ("lost", "failover"))
     assert len(results) == 3 and not pending
     for by_host in results.values():
         assert len({result for host, result in by_host.items() if not host.is_lost}) == 1

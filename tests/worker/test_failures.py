@@ -44,6 +44,10 @@ def test_the_last_worker_goes_on_when_one_raises_and_one_is_killed(jobs: Jobs) -
     assert f"worker 2 took part in all {ROUNDS} steps" not in job.logs["worker 0"]
 
 
+def test_all_gather_raises_for_failed_workers_also_without_the_launcher(jobs: Jobs) -> None:
+    assert "lacks the value of workers 1, 2" in jobs["others"].results[0]["all_gather"]
+
+
 def test_the_service_of_a_killed_chief_ends_and_the_others_say_so(jobs: Jobs) -> None:
     """The harness fails the test if any process is left."""
     job = jobs["chief"]

@@ -49,12 +49,15 @@ class CollectiveMethods:
             timeout_seconds: How long to wait for the other workers. Defaults to the strategy's.
 
         Returns:
-            On every worker, a list of the values in the order of the workers. Lost workers are
-            left out, with a warning.
+            On every worker, a list of the values in the order of the workers. The call waits for
+            lost workers. A strategy with `elastic` or `skip_lost_examples` leaves them out instead,
+            with a warning.
 
         Raises:
             TypeError: If `value` cannot be sent.
-            CollectiveError: If the workers' calls do not match.
+            CollectiveError: If the workers' calls do not match, or if a worker has failed and is
+                not restarted.
+            WaitTimeoutError: If a lost worker does not return in time.
         """
         peers = self._peers("all_gather", timeout_seconds)
         return peers.all_gather(value, _caller(), timeout_seconds) if peers else [copy_of(value)]

@@ -237,6 +237,7 @@ class ReplicaOptions:
             min_workers=self._min_workers,
             repeats_rounds=self.repeats_rounds,
             waits_for_absent=self.repeats_rounds and not self.skip_lost_examples,
+            skips_lost_examples=self.skip_lost_examples,
             propagation=serialize_propagation(self.propagation),
             credit_bytes=getattr(self.propagation, "credit_bytes", 0),
             steps_ahead=int(self.is_prioritized or self._defers_by_default),

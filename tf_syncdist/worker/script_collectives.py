@@ -20,6 +20,7 @@ from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.tf_internals import overriding
 from tf_syncdist.transport.collectives import result_store, value_trees
 from tf_syncdist.transport.collectives.description import Collective, Yields
+from tf_syncdist.transport.session.absent_workers import permanent_failure
 from tf_syncdist.transport.session.session import Session
 
 # Separate names keep frequent calls in training from displacing the results of the script's setup.
@@ -141,8 +142,42 @@ class ScriptCollectives:
         return not failed_tasks.how_it_failed(self._session.config.workers[0])
 
     def all_gather(self, value: Any, caller: str, timeout: float | None) -> list[Any]:
-        entries = self._exchange_values(self._entry("all_gather", caller), value, timeout)
+        own = self._entry("all_gather", caller)
+        entries = self._exchange_values(own, value, timeout)
+        if self._needs_all(own) and self._absent_from(entries):
+            entries = self._gather_again(own, value, timeout, self._absent_from(entries))
         return [copy.deepcopy(entry.value) for entry in entries.values()]
+
+    def _needs_all(self, own: _Entry) -> bool:
+        """Returns whether a call must not return without the value of every worker."""
+        config = self._session.config
+        return own.method == "all_gather" and not (config.elastic or config.skips_lost_examples)
+
+    def _absent_from(self, entries: dict[int, _Entry]) -> set[int]:
+        return set(range(self._session.config.num_workers)) - entries.keys()
+
+    def _gather_again(
+        self, own: _Entry, value: Any, timeout: float | None, absent: set[int]
+    ) -> dict[int, _Entry]:
+        """Repeats an incomplete `all_gather`, and now also waits for workers that are not live.
+
+        A returning worker gets the stored incomplete result, so it repeats the call as well. The
+        first attempt cannot wait like this: a restarted worker must be able to replay a complete
+        result after another worker has failed permanently.
+        """
+
+        def check_can_return() -> None:
+            if cause := permanent_failure(self._session):
+                raise _incomplete(own, absent, cause)
+
+        check_can_return()
+        if self._worker not in absent:
+            self._warn(f"{_describe(own)} waits for {_names(absent)} to rejoin the job")
+        with self._session.checking_in_waits(check_can_return):
+            entries = self._exchange_values(own, value, timeout, awaits_absent=True)
+        if still_absent := self._absent_from(entries):
+            raise _incomplete(own, still_absent, "the job has continued or ended in the meantime")
+        return entries
 
     @contextlib.contextmanager
     def chief_first(self, caller: str, timeout: float | None) -> Iterator[None]:
@@ -183,13 +218,15 @@ class ScriptCollectives:
         with contextlib.suppress(SyncDistError):
             self._exchange(own._replace(error=f"{type(error).__name__}: {error}"), timeout)
 
-    def _exchange_values(self, own: _Entry, value: Any, timeout: float | None) -> dict[int, _Entry]:
+    def _exchange_values(
+        self, own: _Entry, value: Any, timeout: float | None, awaits_absent: bool = False
+    ) -> dict[int, _Entry]:
         try:
             _serialized(value)
         except TypeError as error:
             self._report(own, error, timeout)
             raise
-        if entries := self._exchange(own._replace(value=value), timeout):
+        if entries := self._exchange(own._replace(value=value), timeout, awaits_absent):
             self.has_received_values = True
             return entries
         raise CollectiveError(
@@ -199,10 +236,15 @@ class ScriptCollectives:
             "a file, or restart the whole job."
         )
 
-    def _exchange(self, own: _Entry, timeout: float | None) -> dict[int, _Entry]:
+    def _exchange(
+        self, own: _Entry, timeout: float | None, awaits_absent: bool = False
+    ) -> dict[int, _Entry]:
         """Returns the workers' entries; none if the call is past and its result is gone."""
         while True:
             collective = dataclasses.replace(self._next(), timeout_seconds=timeout)
+            if awaits_absent:
+                workers = range(self._session.config.num_workers)
+                collective = dataclasses.replace(collective, wait=pb.WAIT_FOR_ABSENT, among=workers)
             gathered = self._session.collectives.all_gather(collective, own)
             entries = {worker: _Entry(*entry) for worker, entry in gathered.values.items()}
             # A restarted custom loop starts in the middle of the calls between two steps.
@@ -214,7 +256,8 @@ class ScriptCollectives:
         _check(own, entries, gathered.skipped)
         missing = (self._previous_workers | {self._worker}) - entries.keys()
         # A `broadcast` without the chief has not completed.
-        if missing and (own.method != "broadcast" or any(e.is_chief for e in entries.values())):
+        lacks_chief = own.method == "broadcast" and not any(e.is_chief for e in entries.values())
+        if missing and not (lacks_chief or self._needs_all(own)):
             self._warn(
                 f"{_describe(own)} was completed without {_names(missing)}, which had left the "
                 "job or not joined it yet"
@@ -266,6 +309,14 @@ def _check(own: _Entry, entries: dict[int, _Entry], skipped: list[int]) -> None:
             raise CollectiveError(
                 f"{_describe(entry)} has failed on worker {worker}. {entry.error}"
             )
+
+
+def _incomplete(own: _Entry, absent: Collection[int], cause: str) -> CollectiveError:
+    return CollectiveError(
+        f"{_describe(own)} lacks the value of {_names(absent)}: {cause}. Run the same command "
+        "again. To survive a failed worker, launch the job with --max_restarts. To get only the "
+        "values of the remaining workers, pass `skip_lost_examples=True` to `SyncReplicasStrategy`."
+    )
 
 
 def _describe(entry: _Entry) -> str:

@@ -72,6 +72,10 @@ def main() -> None:
         "history": history,
         "local": strategy.local_report()._asdict(),
     }
+    try:
+        strategy.all_gather(worker)
+    except tf_syncdist.errors.CollectiveError as error:
+        results["all_gather"] = str(error)
     task.write(worker, results)
 
 

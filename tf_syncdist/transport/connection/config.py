@@ -59,6 +59,7 @@ class SessionConfig(NamedTuple):
     restart_seconds: float = 0.0
     repeats_rounds: bool = False
     waits_for_absent: bool = False
+    skips_lost_examples: bool = False
 
     @property
     def can_move(self) -> bool:
