@@ -1,6 +1,8 @@
 """The private parts of Keras' optimizers; see `private_names.py`."""
 
-from collections.abc import Sequence
+import contextlib
+import inspect
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import keras
@@ -38,6 +40,41 @@ def move_optimizer(optimizer: object, variables: Sequence[keras.Variable]) -> No
     setattr(optimizer, seam(optimizer, "_distribution_strategy"), tf.distribute.get_strategy())
     for variable in variables:
         recreate_in_scope(variable)
+
+
+def with_wrapped(optimizers: Iterable[Any]) -> list[keras.optimizers.Optimizer]:
+    """Returns optimizers and all that they wrap, each once, and a wrapper before its inner ones.
+
+    Keras has no common interface for wrappers, so this searches attributes and their containers.
+    """
+    found: list[keras.optimizers.Optimizer] = []
+    seen: set[int] = set()
+
+    def visit(value: Any) -> None:
+        if id(value) in seen:
+            return
+        seen.add(id(value))
+        for member in _members_of(value):
+            visit(member)
+        if isinstance(value, keras.optimizers.Optimizer):
+            found.append(value)
+
+    for optimizer in optimizers:
+        visit(optimizer)
+    return found[::-1]
+
+
+def _members_of(value: Any) -> Iterable[Any]:
+    if isinstance(value, keras.optimizers.Optimizer):
+        return vars(value).values()
+    if isinstance(value, Mapping):
+        return value.values()
+    if inspect.isfunction(value):
+        # A `MultiOptimizer` learns the optimizers that its function returns only when it is built.
+        with contextlib.suppress(ValueError):  # A variable of the closure has no value yet.
+            used = inspect.getclosurevars(value)
+            return [*used.nonlocals.values(), *used.globals.values()]
+    return value if isinstance(value, list | tuple | set) else ()
 
 
 def _inner(optimizer: Any) -> Any:

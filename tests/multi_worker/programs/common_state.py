@@ -183,6 +183,43 @@ def folds(strategy: Any) -> dict[str, Any]:
     return {"weights": found}
 
 
+class Wrapper(keras.optimizers.Optimizer):
+    """Keeps its inner optimizer in a container, under a name that Keras does not use."""
+
+    def __init__(self, inner: keras.optimizers.Optimizer) -> None:
+        super().__init__(0.0)
+        self.parts = {"all": [inner]}
+
+    def build(self, variables: list) -> None:
+        self.parts["all"][0].build(variables)
+        super().build(variables)
+
+    def apply(self, gradients: list, variables: list) -> None:
+        self.parts["all"][0].apply(gradients, variables)
+
+
+def wrapped(strategy: Any) -> dict[str, Any]:
+    """Trains with optimizers that wrap others, and are made outside of the scope."""
+    optimizers = keras.optimizers
+
+    def momentum() -> Any:
+        return optimizers.SGD(1e-4, 0.9)
+
+    cases = {"plain": momentum(), "own": Wrapper(momentum())}
+    if hasattr(optimizers, "MultiOptimizer"):
+        by_name = optimizers.OptimizerMap(momentum(), {".*bias": momentum()})
+        cases["map"] = optimizers.MultiOptimizer(by_name)
+        of_function = momentum()
+        cases["function"] = optimizers.MultiOptimizer(lambda _: of_function)
+    found = {}
+    for name, optimizer in cases.items():
+        model = compiled(strategy, [])
+        model.compile(optimizer, "mse")
+        trained(model)
+        found[name] = [float(np.sum(weight)) for weight in model.weights]
+    return found
+
+
 def main() -> None:
     backup = task.ARGUMENTS["backup_workers"]
     strategy = task.sync_replicas()
@@ -201,6 +238,7 @@ def main() -> None:
             "recurrent": recurrent(strategy),
             "masked": masked(strategy),
             "folds": folds(strategy),
+            "wrapped": wrapped(strategy),
         }
     task.write(strategy.worker_index, results)
 

@@ -56,6 +56,12 @@ def test_metrics_are_combined_as_they_are_updated(all_needed: JobResult) -> None
     assert {k: history[k] for k in expected} == {k: [pytest.approx(v)] for k, v in expected.items()}
 
 
+def test_optimizers_that_wrap_others_may_be_made_outside_the_scope(all_needed: JobResult) -> None:
+    weights = all_needed.common("wrapped")
+    assert weights["plain"] != [1.0, 0.0]
+    assert weights == dict.fromkeys(weights, pytest.approx(weights["plain"]))
+
+
 def test_the_user_is_told_once_of_metrics_that_are_no_sums(jobs: Jobs) -> None:
     # Only with backup workers; otherwise such metrics get the whole batch.
     assert "is not updated as a sum" not in jobs["all_needed"].logs["worker 0"]

@@ -53,14 +53,14 @@ def take_in(model: Any, is_known: Callable[[tf.Variable], bool]) -> None:
     """
     if not isinstance(model, keras.Model):
         return
-    outer = optimizers_of(model).values()
-    inner = [o.inner_optimizer for o in outer if hasattr(o, "inner_optimizer")]
-    owners = (*outer, *inner, *each_metric(model.metrics))
-    strange = [(o, v) for o in owners for v in o.variables if not is_known(v.value)]
+    optimizers = optimizer_adapter.with_wrapped(optimizers_of(model).values())
+    owners = (*optimizers, *each_metric(model.metrics))
+    # A wrapper also lists the variables of its inner optimizers, which follow it and own them.
+    strange = {id(v): (o, v) for o in owners for v in o.variables if not is_known(v.value)}
     if not strange:
         return
     with model.distribute_strategy.scope():
-        for owner, variable in strange:
+        for owner, variable in strange.values():
             with tf.name_scope(owner.name):
                 if isinstance(owner, keras.optimizers.Optimizer):
                     optimizer_adapter.move_optimizer(owner, [variable])
