@@ -111,7 +111,7 @@ def main() -> int:
     """Replays a part of some traces; returns 1 if the job was wrong."""
     parser = argparse.ArgumentParser(prog="python -m tests.simulated.spot", description=__doc__)
     parser.add_argument("traces", nargs="*", help="files; without any, machines go at random")
-    parser.add_argument("--machines", type=int, default=8)
+    parser.add_argument("--machines", type=int, default=8, help="at least 8")
     parser.add_argument("--first_hour", type=float, default=0.0, help="where in the traces")
     parser.add_argument("--hours", type=float, default=24.0)
     parser.add_argument("--speedup", type=float, default=10.0, help="how many times as fast")

@@ -7,7 +7,7 @@ import pytest
 from tf_syncdist.cutoff import Deadline, LearnedCutoff
 from tf_syncdist.propagation.schedule_choice import ScheduleChange, ScheduleChooser
 
-from .__main__ import run_with_cutoff
+from .command import run_with_cutoff
 from .job import Job, Settings
 from .test_scenarios import Script, cut
 
