@@ -3,6 +3,7 @@
 from collections.abc import Callable
 
 from tf_syncdist.aggregation.workers.part import JobPart, Shard
+from tf_syncdist.balancing import share_schedule
 from tf_syncdist.propagation.policies import AutoPropagation
 from tf_syncdist.propagation.schedule_choice import ScheduleChange, ScheduleChooser, StepCost
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
@@ -27,10 +28,15 @@ class Schedules(JobPart):
         expected = min(len(self._roster.counted), self._rounds.replicas_to_aggregate)
         self._chooser.add(message.step, self._quorum.state.is_layered(message.step), cost, expected)
 
-    def decide(self, first_step: int) -> None:
-        """Changes the schedule starting at `first_step`, which no worker may have started."""
+    def decide(self, closing: int, first_changeable: int) -> None:
+        """Changes the schedule before the results of a round, as `share_schedule.first_step` does.
+
+        Otherwise a worker could begin a step with a change that a failover then loses.
+        """
         if self._rounds.follows:
             return
+        previous = self._rounds.runs_announced - 1
+        first_step = share_schedule.first_step(closing, previous, first_changeable)
         recorded = self._quorum.state.message.schedule
         history = [ScheduleChange(change.step, change.is_layered) for change in recorded]
         latest = history[-1] if history else ScheduleChange(0, False)
