@@ -29,6 +29,7 @@ class SmallModel:
     """One small variable: the variable store and the call site that `RunController` needs."""
 
     unlike_replay, local_steps, synchronized, outputs = "", None, False, None
+    carried = None
 
     def __init__(self) -> None:
         self.weights = np.zeros(4, "f4")

@@ -4,7 +4,13 @@ import numpy as np
 import pytest
 
 from tf_syncdist.balancing.proportions import fractions, holders
-from tf_syncdist.balancing.share_schedule import Load, ShareChange, ShareScheduler, first_step
+from tf_syncdist.balancing.share_schedule import (
+    AbsenceCost,
+    Load,
+    ShareChange,
+    ShareScheduler,
+    first_step,
+)
 
 
 def play(seconds, steps=400, workers=4, present=None, initial=(), load=lambda worker, step: {}):
@@ -20,6 +26,26 @@ def play(seconds, steps=400, workers=4, present=None, initial=(), load=lambda wo
             own = fractions(shares, workers)[worker]
             scheduler.add(worker, step, Load(own, seconds(worker, own, step), **load(worker, step)))
     return changes
+
+
+@pytest.mark.parametrize(
+    ("compile_seconds", "keeps_gradients", "schedule", "waits"),
+    [
+        (5.0, True, [], 10),
+        (0.0, True, [], 0),
+        (5.0, False, [], 0),
+        (5.0, True, [ShareChange(3, (1, 1, 0)), ShareChange(9, ())], 0),
+    ],
+)
+def test_an_absent_worker_keeps_its_share_until_compiling_pays(
+    compile_seconds, keeps_gradients, schedule, waits
+):
+    cost = AbsenceCost(3)
+    cost.record(0, compile_seconds, keeps_gradients)
+    for start in (100, 200):
+        assert not cost.is_worth_waiting(schedule, (), [0, 1, 2], start - 1)
+        seconds = range(start, start + 20)
+        assert sum(cost.is_worth_waiting(schedule, (), [0, 1], now) for now in seconds) == waits
 
 
 def one_slow(worker, fraction, step):

@@ -58,10 +58,7 @@ def test_the_weights_and_counters_are_those_of_one_process(jobs, plain, job_name
         np.testing.assert_allclose(found, expected, rtol=1e-4, atol=1e-5)
 
 
-# One repeated step sees updated layers, and a killed worker takes its metrics with it.
-@pytest.mark.parametrize(
-    ("job_name", "case"), [run for run in RUNS if run[1] not in ("partly_applied", "killed")]
-)
+@pytest.mark.parametrize(("job_name", "case"), RUNS)
 def test_the_logs_count_each_example_once(jobs, plain, job_name, case):
     for result in _results(jobs[job_name], case):
         assert result["logs"] == {k: pytest.approx(v, 1e-4) for k, v in plain[case]["logs"].items()}

@@ -59,6 +59,9 @@ class Trainer(Site):
     def apply_pending(self, results, settings=None):
         self.total += sum(result.mean() for result in results)
 
+    def release_weights(self):
+        pass
+
 
 @pytest.mark.parametrize(
     ("limit_gbps", "slice_elements", "layer_seconds", "choice"),

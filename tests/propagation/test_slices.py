@@ -94,6 +94,33 @@ def test_random_plans(seed: int) -> None:
         assert not elements or max(elements) - min(elements) <= 1
 
 
+@pytest.mark.parametrize("shards", [1, 3])
+@pytest.mark.parametrize(
+    ("spec", "added_slices"),
+    [
+        (TensorSpec("float32", (21,)), 0),
+        (TensorSpec("float64", (21,)), 1),
+        (TensorSpec("float32", (10**5,)), 1),
+    ],
+)
+def test_small_increments_join_a_slice_of_the_first_layer(shards, spec, added_slices):
+    specs = [TensorSpec("float32", (9, 4), True), *(TensorSpec("float32", (n,)) for n in (70, 500))]
+    before = slices.plan(specs, 256, shards)
+    after = slices.with_increments(before, spec)
+    assert len(after.slices) == sum(after.num_slices) == len(before.slices) + added_slices
+    assert after.layout != before.layout
+    (carrier,) = (part for part in after.slices if part.unscaled_elements)
+    assert carrier.spans[-1] == (len(specs), 0, spec.elements)
+    assert carrier in after.buckets[after.increments_bucket].slices
+    for shard in range(shards):
+        end = 0
+        dense = (part for part in after.slices if part.shard == shard and not part.row_elements)
+        for part in sorted(dense, key=lambda part: part.index):
+            assert part.offset >= end and part.offset % 64 == 0
+            end = part.offset + part.nbytes
+        assert end <= after.nbytes[shard]
+
+
 def test_buckets_are_filled_from_the_last_tensor() -> None:
     specs = [TensorSpec("float32", (n,)) for n in (1, 12, 2, 3, 4)]
     assert [b.tensors for b in plan(specs, 24, 2).buckets] == [(4, 3), (2, 1), (0,)]

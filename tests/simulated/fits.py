@@ -115,6 +115,9 @@ class DeferringProgram(FitProgram):
     def apply_pending(self, results: Sequence[np.ndarray], settings: object = None) -> None:
         self.weights = self.weights + results[0]
 
+    def release_weights(self) -> None:
+        pass
+
     def do_run(self, compute: Callable[[], float]) -> None:
         controller = self.controller
         mode = controller.begin(self)

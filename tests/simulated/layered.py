@@ -92,6 +92,9 @@ class LayeredProgram(Program):
             self.apply_pending([tensors[0], tensors[1]])
         controller.deferred.finish()
 
+    def release_weights(self):
+        """No round of this program is repeated, so it saves none."""
+
     def apply_pending(self, results, settings=None):
         self.result = np.concatenate(results)
         self.weights = self.weights + self.result

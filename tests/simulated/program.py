@@ -66,9 +66,10 @@ class Program:
     """
 
     make_controller: Callable[..., RunController] = RunController
-    unlike_replay, local_steps, synchronized = "", None, False
+    unlike_replay, local_steps, synchronized, carried = "", None, False, None
     used = frozenset[int]()
-    may_give_zeros = is_undivided = False
+    may_give_zeros = is_undivided = allows_passes = False
+    exchanges = ((),)
     shares: Sequence[float] = ()
     # The model has no variable that a step writes before its update.
     variables_to_undo = types.SimpleNamespace(accumulations=(), snapshot=lambda: None)

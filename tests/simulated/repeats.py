@@ -1,9 +1,11 @@
 """Simulated default jobs, in which every update must contain each example exactly once.
 
 Each example of a batch has a weight of its own, to which it adds a number that depends on the step.
-So the right weights after any step are known, whatever has failed before.
+So the right weights after any step are known, whatever has failed before. A metric sums the
+same numbers, and a factor that a callback assigns before each step multiplies them.
 """
 
+import contextlib
 import functools
 import itertools
 import random
@@ -18,7 +20,9 @@ from tf_syncdist.option_table import Trait
 from tf_syncdist.propagation.schedule_choice import ScheduleChooser
 from tf_syncdist.propagation.slices import TensorSpec
 from tf_syncdist.step.runtime.step_machine import Mode
+from tf_syncdist.step.runtime.totals import Column, Layout, Total
 from tf_syncdist.strategies.replica_input.share_follower import ShareFollower
+from tf_syncdist.transport.collectives.reductions import Combination
 
 from .faults import KINDS
 from .job import Job, Settings
@@ -36,13 +40,45 @@ def _value(step):
 
 class _Snapshot:
     def __init__(self, program):
-        self._program, self.count = program, program.count
+        self._program, self.count, self._metric = program, program.count, program.carried.read()
+        self._factor = program.factor
 
     def restore(self):
+        self.restore_all_but_sums()
+        self._program.carried.write(self._metric)
+
+    def restore_all_but_sums(self, keeps_statistics=False):
         self._program.count = self.count
 
-    def restore_metrics(self):
-        """The model has none."""
+    @contextlib.contextmanager
+    def as_first_read(self, is_replaced):
+        with mock.patch.object(self._program, "factor", self._factor):
+            yield
+
+    def was_assigned(self, accumulation):
+        return False
+
+
+class _Metric:
+    """Implements `Carried`."""
+
+    all_reduce = 0
+
+    def __init__(self, workers):
+        self.own = np.zeros(BATCH, "f4")
+        self.total = Total(self.own, self.own)
+        self.layout = Layout([Column("metric", (BATCH,), Combination.SUM)], (), "float32", workers)
+
+    def totals(self):
+        return [self.total]
+
+    known_totals = totals
+
+    def read(self):
+        return [self.own]
+
+    def write(self, values):
+        (self.own,) = values
 
 
 class RepeatingProgram(LayeredProgram):
@@ -55,7 +91,7 @@ class RepeatingProgram(LayeredProgram):
     """
 
     may_give_zeros, has_own_data, has_small_memory = True, False, False
-    exchanges = ((),)
+    allows_passes = True
 
     def __init__(self, session, *args):
         super().__init__(session, *args)
@@ -63,29 +99,32 @@ class RepeatingProgram(LayeredProgram):
         self.count, self.period, self.variables_to_undo = 0, self._period, self
         self.accumulations = [self] if self.period > 1 else []
         self.deferral = None if self.accumulations else self.deferral
+        self.carried, self.factor, self._replaced = _Metric(self._workers), 0, {}
         self.controller.repeats.awaits_restarts = True
         self._follower = ShareFollower(session, self.controller, (), lambda *_: None, False)
 
     def do_run(self, compute):
         controller = self.controller
         attempt = functools.partial(self._attempt, controller.run, compute)
+        self.factor = _value(controller.run)
         if self.has_own_data:
-            attempt(())
+            attempt((), self._session.config.worker)
         else:
             self._follower.begin_step()
             batch = types.SimpleNamespace(
                 compute=functools.partial(self._within_memory, attempt),
                 in_own_context=lambda work: work(),
                 usual_shares=(),
+                size=BATCH,
             )
             controller.repeats.take_step(batch)
         self.check()
 
-    def _within_memory(self, attempt, shares):
-        is_enlarged = self._session.config.worker in holders(shares, self._workers) and shares
+    def _within_memory(self, attempt, shares, owner):
+        is_enlarged = owner in holders(shares, self._workers) and shares
         if is_enlarged and self.has_small_memory and self._session.config.worker < 2:
-            return self.controller.repeats.passes.refuse(lambda: attempt(shares))
-        return attempt(shares)
+            return self.controller.repeats.passes.refuse(lambda: attempt(shares, owner))
+        return attempt(shares, owner)
 
     def check(self):
         step = self.controller.step
@@ -98,10 +137,14 @@ class RepeatingProgram(LayeredProgram):
             f"after {steps} steps, expected {total} for each example, but the count is "
             f"{self.count} and the weights are {self.weights}"
         )
+        metric = self.carried.total.value
+        assert (metric == total).all(), f"after {steps} steps, the metric is {metric}, not {total}"
 
-    def _attempt(self, step, compute, shares):
-        controller, worker = self.controller, self._session.config.worker
-        mode = controller.begin(self, fractions(shares, self._workers)[worker])
+    def _attempt(self, step, compute, shares, owner):
+        controller = self.controller
+        mode = controller.begin(
+            self, 0 if owner is None else fractions(shares, self._workers)[owner]
+        )
         layers = controller.all_reduces.plans.of(_SPECS, [0, 1] if self.deferral else None)
         if mode is not Mode.SKIP:
             self.count += 1
@@ -110,7 +153,13 @@ class RepeatingProgram(LayeredProgram):
         if controller.step.computes:
             compute()
             edges = [0, *itertools.accumulate(in_whole_units(shares or [1] * self._workers, BATCH))]
-            self._accumulated[edges[worker] : edges[worker + 1]] += _value(step)
+            gradient = np.zeros(BATCH, "f4")
+            if owner is not None:
+                gradient[edges[owner] : edges[owner + 1]] = self.factor
+            self._accumulated += gradient
+            self.carried.own = self.carried.own + gradient
+            if owner is not None and controller.step.contributes and not controller.step.is_ahead:
+                assert len({*self.weights}) == 1, f"a gradient sees the weights {self.weights}"
         if mode is not Mode.SKIP and not self.count % self.period:
             self._update(layers, mode)
         controller.finish(self, [np.array(step)])
@@ -142,6 +191,24 @@ class RepeatingProgram(LayeredProgram):
         for number in reversed(range(len(layers.buckets))):
             self.apply_buckets({number: self.controller.deferred.part(number)})
         self.controller.deferred.finish()
+
+    def release_weights(self):
+        self._replaced.clear()
+
+    def save_weights(self, step, bucket, sums):
+        for tensor in self.controller.all_reduces.plans.of(_SPECS, [0, 1]).buckets[bucket].tensors:
+            self._replaced[step, tensor] = self.weights[_LAYERS[tensor]].copy()
+
+    @contextlib.contextmanager
+    def before_update(self, step, is_replaced):
+        updated = self.weights.copy()
+        for (saved_at, tensor), values in self._replaced.items():
+            if saved_at == step:
+                self.weights[_LAYERS[tensor]] = values
+        try:
+            yield
+        finally:
+            self.weights = self.weights if is_replaced() else updated
 
     def apply_buckets(self, parts, settings=None):
         layers = self.controller.all_reduces.plans.of(_SPECS, [0, 1])
@@ -190,7 +257,7 @@ class _OwnDataProgram(RepeatingProgram):
 
 
 class _SmallMemoryProgram(RepeatingProgram):
-    has_small_memory = True
+    has_small_memory, allows_passes = True, False
 
 
 class RepeatingJob(Job):

@@ -36,6 +36,7 @@ class Site:
 
     def __init__(self, names: tuple[str, ...], replayable: bool) -> None:
         self.names = names
+        self.carried = None
         self.unlike_replay = "" if replayable else "of the test"
         self.local_steps = None
         self.synchronized = False

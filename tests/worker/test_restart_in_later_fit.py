@@ -29,6 +29,6 @@ def test_both_workers_end_with_the_same_state(tmp_path, script, options):
     assert (
         log.count("restarting it") == log.count("worker 1 restores the result of `fit` call 1") == 1
     ), log
-    assert log.count("training metrics omit") == 1, log
+    assert log.count("training metrics omit") == ("elastic" in options), log
     assert "worker 1 took part in" in log and "too late" not in log, log
     assert log.count("diverged") == log.count("on purpose") == 1, log

@@ -20,7 +20,7 @@ def test_the_next_strategy_begins_a_job_of_its_own(tmp_path: Path) -> None:
 
 
 @pytest.mark.timeout(400)
-def test_a_later_strategy_survives_lost_workers_and_reports_each_epoch(tmp_path):
+def test_a_later_strategy_survives_lost_workers_and_loses_no_metrics(tmp_path):
     program = fork_server().proxy_for(PROGRAMS / "lost_in_second_strategy.py")
     flags = ["--num_workers=3", *program, json.dumps({"directory": str(tmp_path)})]
     with worker_slots.reserved(3), Processes(tmp_path, warns=["missing"]) as processes:
@@ -28,4 +28,4 @@ def test_a_later_strategy_survives_lost_workers_and_reports_each_epoch(tmp_path)
         processes.wait(360, {})
     log = processes.text("launcher")
     assert "job finished with 1 of 3 workers" in log, log
-    assert log.count("training metrics omit") == 2, log
+    assert "training metrics omit" not in log, log

@@ -13,7 +13,7 @@ from collections.abc import Collection, Hashable, Iterable
 
 import numpy as np
 
-from tf_syncdist.balancing.proportions import Shares, fractions, holders, restricted
+from tf_syncdist.balancing.proportions import Shares, fractions, restricted, stand_ins
 
 _KEPT_GAPS, _KEPT_ROUNDS, _MIN_ROUNDS = 1000, 9, 3
 # The limit is chosen again after this many rounds, and after each long gap.
@@ -79,10 +79,12 @@ class PauseLimit:
     Attributes:
         seconds: The current limit.
         compile_seconds: For each worker, what a part of a new size costs.
+        keeps_gradients: Whether a repetition computes only the missing parts.
     """
 
     def __init__(self, num_workers: int, min_fraction: float, steps_ahead: int = 0) -> None:
         self.seconds, self.compile_seconds = math.inf, [0.0] * num_workers
+        self.keeps_gradients = False
         self._count, self._min_fraction, self._steps_ahead = num_workers, min_fraction, steps_ahead
         self._gaps = collections.deque[float](maxlen=_KEPT_GAPS)
         self._durations = collections.deque[float](maxlen=_KEPT_ROUNDS)
@@ -124,7 +126,7 @@ class PauseLimit:
         if not (awaited := {*missing}.difference(self._cut_off)):
             return -math.inf
         usual = times.first + max(map(self._usual_delay, awaited))
-        compiles = self._compile_cost(restricted(shares, arrived, self._count))
+        compiles = self._compile_cost(shares, arrived)
         return max(usual, times.latest + self.seconds + max(compiles - self._regret, 0.0))
 
     def cut_off(self, key: Hashable, workers: Iterable[int]) -> None:
@@ -165,11 +167,16 @@ class PauseLimit:
             cost = cost_of_repeating(statistics.median(self._durations), part, self._steps_ahead)
             self.seconds = best_limit(self._gaps, cost, part)
 
-    def _compile_cost(self, shares: Shares) -> float:
-        """Returns the longest compilation that a repetition with these shares would need."""
-        if shares in self._used or not any(self.compile_seconds):
+    def _compile_cost(self, shares: Shares, arrived: Collection[int]) -> float:
+        """Returns the longest compilation that a repetition by some workers would need."""
+        if not any(self.compile_seconds):
             return 0.0
-        parts = fractions(shares, self._count)
+        owners = stand_ins(shares, arrived, self._count, sum(shares) or self._count)
+        if self.keeps_gradients and owners is not None:
+            parts = {w: fractions(shares, self._count)[owner] for w, owner in owners.items()}
+        else:
+            divided = fractions(restricted(shares, arrived, self._count), self._count)
+            parts = {worker: part for worker, part in enumerate(divided) if part}
         known = [fractions(used, self._count) for used in self._used]
-        new = (w for w in holders(shares, self._count) if all(k[w] != parts[w] for k in known))
+        new = (worker for worker, part in parts.items() if all(k[worker] != part for k in known))
         return max((self.compile_seconds[worker] for worker in new), default=0.0)

@@ -58,6 +58,33 @@ def survivors_of(groups: Sequence[Collection[int]]) -> frozenset[int]:
     return frozenset.intersection(*sets) or frozenset.union(*sets)
 
 
+def stand_ins(
+    shares: Shares, survivors: Collection[int], num_workers: int, batch_size: int
+) -> dict[int, int] | None:
+    """Chooses a survivor for each missing part of a batch, and maps it to that part's owner.
+
+    The first choice has a part of the same size, which it has compiled. The second has the largest
+    share, and so is the fastest. The result is `None` if there are too few survivors.
+
+    Example:
+
+    >>> stand_ins((), [0, 2], 3, 64), stand_ins((1, 4, 2), [0, 1], 3, 70), stand_ins((), [0], 3, 9)
+    ({0: 1}, {1: 2}, None)
+    """
+    sizes = in_whole_units(shares or (1,) * num_workers, batch_size)
+    free = [worker for worker in holders(shares, num_workers) if worker in survivors]
+    missing = [worker for worker in holders(shares, num_workers) if worker not in survivors]
+    if len(missing) > len(free):
+        return None
+    chosen = {}
+    for owner in sorted(missing, key=sizes.__getitem__, reverse=True):
+        alike = [worker for worker in free if sizes[worker] == sizes[owner]]
+        stand_in = max(alike or free, key=sizes.__getitem__)
+        free.remove(stand_in)
+        chosen[stand_in] = owner
+    return chosen
+
+
 def in_whole_units(shares: Sequence[int], count: int) -> tuple[int, ...]:
     """Divides `count` rows or batches. Each worker's number is within one of its exact share.
 

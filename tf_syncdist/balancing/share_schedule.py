@@ -1,9 +1,8 @@
 """Chooses the shares by which workers divide each batch, and the first step that uses them.
 
 The coordinator applies this rule once in each round, and publishes a change a few steps ahead. A
-worker that is absent gets a share of zero at once. A change for speed has to pay for the
-compilation of the new sizes: the job first loses that much time with the old ones, so that a load
-that keeps moving costs at most twice as much as ignoring it.
+change has to pay for the compilation of the new sizes: the job first loses that much time with the
+old ones. So a load that keeps moving, or a short absence, costs at most twice the optimum.
 """
 
 import collections
@@ -74,6 +73,34 @@ def following_members(
         return schedule
     shares = restricted((), present, num_workers)
     return [*schedule, ShareChange(max(step, latest.step + 1), shares)][-_KEPT_CHANGES:]
+
+
+class AbsenceCost:
+    """Decides when an absent worker loses its share.
+
+    Until then, every step is repeated for its part, and so takes about twice as long.
+    """
+
+    def __init__(self, num_workers: int) -> None:
+        self._compile_seconds = [0.0] * num_workers
+        self._since: float | None = None
+
+    def record(self, worker: int, compile_seconds: float, keeps_gradients: bool) -> None:
+        """A step that is repeated whole needs the new size anyway."""
+        self._compile_seconds[worker] = compile_seconds if keeps_gradients else 0.0
+
+    def is_worth_waiting(
+        self, schedule: Sequence[ShareChange], shares: Shares, present: Collection[int], now: float
+    ) -> bool:
+        """Returns whether to keep the latest shares, although workers that have one are absent."""
+        count = len(self._compile_seconds)
+        if not {*present} < {*holders(shares, count)}:
+            self._since = None
+            return False
+        self._since = now if self._since is None else self._since
+        is_compiled = any({*holders(change.shares, count)} == {*present} for change in schedule)
+        cost = max((self._compile_seconds[worker] for worker in present), default=0.0)
+        return not is_compiled and (now - self._since) / 2 < cost
 
 
 class ShareScheduler:

@@ -58,7 +58,13 @@ class SnapshotTaker:
         optimizers = self._trainee.further_optimizers()
         own = participant.worker_state(self._trainee, optimizers, self._state.outside_variables)
         snapshot = Snapshot() if own is None else own.collect(team)
-        is_held = request.point is SavePoint.LAST_STEP
+        is_held = request.point is SavePoint.LAST_STEP and snapshot.is_complete
+        if writes and not snapshot.is_complete:
+            writes = False
+            say(
+                "a backup is skipped, because a worker was lost with gradients that it had "
+                "accumulated. The previous backup remains valid"
+            )
         spare = self._assemble(request, snapshot, optimizers) if writes or is_held else None
         checkpoint = spare if writes else None
         if team is not None and len(plan.writers) > 1:

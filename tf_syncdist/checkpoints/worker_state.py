@@ -14,8 +14,9 @@ import tensorflow as tf
 
 from tf_syncdist.checkpoints.checkpoint import Checkpoint
 from tf_syncdist.checkpoints.checkpoint_team import CheckpointTeam
+from tf_syncdist.step.runtime.interfaces import Parts, Total
 from tf_syncdist.tf_internals import variable_adapter
-from tf_syncdist.tf_internals.variables import assign, is_accumulator, is_random_state
+from tf_syncdist.tf_internals.variables import assign, is_accumulator, is_random_state, read_copies
 from tf_syncdist.transport.collectives.reductions import Combination
 from tf_syncdist.worker.metrics import combining
 from tf_syncdist.worker.worker import Worker
@@ -35,12 +36,14 @@ class Snapshot:
         combined_outside: The same for the outside variables, by their keys.
         metrics: See `Checkpoint`.
         local: See `Checkpoint`.
+        is_complete: Whether it has every worker's part of the accumulated gradients.
     """
 
     combined: dict[int, np.ndarray] = dataclasses.field(default_factory=dict)
     combined_outside: dict[str, np.ndarray] = dataclasses.field(default_factory=dict)
     metrics: dict[str, tuple[np.ndarray, bool]] = dataclasses.field(default_factory=dict)
     local: dict[int, dict[str, np.ndarray]] = dataclasses.field(default_factory=dict)
+    is_complete: bool = True
 
     def add_combined(self, key: str, value: np.ndarray) -> None:
         if key.startswith(_OUTSIDE):
@@ -95,27 +98,37 @@ class WorkerState:
         """
         if team is None:
             return self._collect_alone()
+        repeats = self._worker.controller.repeats
+        while True:
+            snapshot, holdings = self._collect_once(team)
+            if (parts := repeats.check_parts(holdings)) is not Parts.RECOMPUTED:
+                snapshot.is_complete = parts is Parts.COMPLETE
+                return snapshot
+
+    def _collect_once(self, team: CheckpointTeam) -> tuple[Snapshot, np.ndarray]:
+        """Also returns the `holdings` of the workers that have contributed to all of it."""
         snapshot, epochs = Snapshot(), self._worker.epochs
+        holdings = self._worker.controller.repeats.holdings()
         tracked = self._metrics | self._variables
         tracked = {key: v for key, v in tracked.items() if epochs.combines(v)}
         accumulated = _copies(self._accumulators)
         is_accumulating = np.array(float(any(map(np.any, accumulated.values()))))
         terms, weight = epochs.contributions(list(tracked.values()))
-        is_accumulating, *totals = team.reduce(
-            [(Combination.LARGEST, is_accumulating), *terms], weight
+        is_accumulating, first_holdings, *totals = team.reduce(
+            [(Combination.LARGEST, is_accumulating), (Combination.LARGEST, holdings), *terms],
+            weight,
         )
         local = self._generators | self._recurrent
         for (key, variable), (combination, _), total in zip(
             tracked.items(), terms, totals, strict=True
         ):
-            total = total + variable.start if combination is Combination.SUM else total
             total = np.asarray(total, variable.dtype.as_numpy_dtype)
             if key in self._metrics:
-                snapshot.metrics[key] = (total, combination is Combination.SUM)
+                snapshot.metrics[key] = (total, combination is Combination.INCREASES)
             else:
                 snapshot.add_combined(key, total)
             # A counter's own value is meaningless without the common value that it started from.
-            if combination is not Combination.INCREASES:
+            if key in self._metrics or combination is not Combination.INCREASES:
                 local[key] = variable
         own = _copies(local)
         if self._is_too_large(own):
@@ -125,8 +138,14 @@ class WorkerState:
             self._collect_accumulated(team, accumulated, snapshot)
         # A metric that no step has updated since a restore holds the job's total on every worker.
         for key, value in _copies(self._metrics).items():
-            snapshot.metrics.setdefault(key, (value[0], True))
-        return snapshot
+            total = self._metrics[key].total
+            snapshot.metrics.setdefault(key, (value[0] if total is None else total.value, True))
+        if first_holdings.any():
+            # A worker may have been lost between these collectives.
+            (holdings,) = team.reduce([(Combination.LARGEST, holdings)])
+            first_holdings = np.array(first_holdings)
+            first_holdings[1] *= holdings[1]
+        return snapshot, first_holdings
 
     def _is_too_large(self, own: Mapping[str, np.ndarray]) -> bool:
         nbytes = sum(value.nbytes for value in own.values())
@@ -137,6 +156,9 @@ class WorkerState:
         snapshot = Snapshot(local={0: own})
         for key, variable in self._accumulators.items() if self._gradient_scale != 1 else ():
             snapshot.add_combined(key, (variable.read_value() / self._gradient_scale).numpy())
+        for key, variable in self._variables.items():
+            if (total := getattr(variable, "total", None)) is not None:
+                snapshot.add_combined(key, total.value)
         for key, variable in self._metrics.items():
             is_sum = combining.of_metric(variable, None) is not Combination.MEAN
             snapshot.metrics[key] = (variable.numpy(), is_sum)
@@ -193,6 +215,7 @@ class WorkerState:
                 variable_adapter.components(known[key]), values, strict=True
             ):
                 component.assign(value)
+        self._record_totals(metrics, checkpoint)
         self._worker.seeds.accept(known[key] for key in own)
         return [known[key] for key in own] if is_within_epoch else []
 
@@ -200,6 +223,16 @@ class WorkerState:
         """Gives the model's metrics the values of the whole job, for an epoch without steps."""
         own = {k: v for k, v in self._metrics.items() if not k.startswith(_OUTSIDE)}
         _restore_totals(own, checkpoint, holds_sums=True)
+        self._record_totals(own, checkpoint)
+
+    def _record_totals(self, metrics: Mapping[str, tf.Variable], checkpoint: Checkpoint) -> None:
+        """The workers' own values need not add up to a total, and any of them may be lost."""
+        for key, (total, is_sum) in checkpoint.metrics.items() if self._worker.has_rounds else ():
+            variable = metrics.get(key)
+            if variable is not None and variable.shape == np.shape(total):
+                copies = read_copies(variable)
+                own = np.sum(copies, axis=0) if is_sum else copies[0]
+                variable.total = Total(np.asarray(total), np.asarray(own, np.asarray(total).dtype))
 
 
 def _restore_totals(

@@ -69,7 +69,8 @@ class ScheduledRows(StepRows):
         prepared = element.portion.numpy().tolist()
         self.part_for = functools.partial(self._part_for, part, element.part.raw, prepared)
         # Another size would need a trace of its own.
-        self._last = (self._last or part) if shares is None else self.part_for(shares)
+        worker = self._assignment.worker
+        self._last = (self._last or part) if shares is None else self.part_for(shares, worker)
         return self._last
 
     def _check(self, probe: Probe, number: tf.Tensor, raw: Any) -> tf.Tensor:

@@ -39,11 +39,12 @@ class StepRows:
 
     Attributes:
         source: Must be set before the first step.
-        part_for: Returns this worker's part of the latest batch, given any shares.
+        part_for: Returns a worker's part of the latest batch, given any shares; for `None`, a part
+            without examples.
     """
 
     source: ShareSource
-    part_for: Callable[[Shares], Part]
+    part_for: Callable[[Shares, int | None], Part]
 
     def __init__(self, recipe: Recipe, assignment: Assignment, devices: int) -> None:
         self._recipe, self._assignment, self._devices = recipe, assignment, devices
@@ -53,10 +54,12 @@ class StepRows:
         """Returns this worker's part of the next step, given the pipeline's element for it."""
         part, shares = element._replace(raw=None), self.source.begin_step()
         self.part_for = functools.partial(self._part_for, part, element.raw, self._expected)
-        return part if shares is None else self.part_for(shares)
+        return part if shares is None else self.part_for(shares, self._assignment.worker)
 
-    def _part_for(self, part: Part, raw: tf.Tensor, prepared: list[int], shares: Shares) -> Part:
-        portion = self._portion(shares)
+    def _part_for(
+        self, part: Part, raw: tf.Tensor, prepared: list[int], shares: Shares, owner: int | None
+    ) -> Part:
+        portion = self._portion(None if owner is None else shares, owner)
         if portion == prepared:
             return part
         with tf.device("/CPU:0"):
@@ -68,9 +71,9 @@ class StepRows:
         share = zeros[0] if self._devices == 1 else variable_adapter.per_replica(zeros)
         return part._replace(share=share)
 
-    def _portion(self, shares: Shares | None) -> list[int]:
-        """Returns the sum of the shares before this worker's, its own, and the sum of all."""
-        worker = self._assignment.worker
+    def _portion(self, shares: Shares | None, owner: int | None = None) -> list[int]:
+        """Returns the sum of the shares before a worker's, its own, and the sum of all."""
+        worker = self._assignment.worker if owner is None else owner
         if shares is None or (shares and not shares[worker]):
             return [0, 0, 1]
         shares = shares or (1,) * self._assignment.num_workers

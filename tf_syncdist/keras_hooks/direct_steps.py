@@ -20,9 +20,10 @@ import tensorflow as tf
 from tf_syncdist.data.batches.rows import Part
 from tf_syncdist.data.iterators import FitIterator
 from tf_syncdist.keras_hooks import keras_call
-from tf_syncdist.keras_hooks.fit_hooks import FitHooks
+from tf_syncdist.keras_hooks.fit_hooks import TRACE_VALUES, FitHooks
+from tf_syncdist.keras_hooks.trace_values import TraceValues
 from tf_syncdist.loss_weighting import planning
-from tf_syncdist.step.trace_keys import GeneralTrace, TraceKeys
+from tf_syncdist.step.trace_keys import GeneralTrace, TraceKeys, dimensions_of
 from tf_syncdist.tf_internals import graph_adapter, layer_adapter, overriding, variable_adapter
 from tf_syncdist.tf_internals.known_code import stock_steps
 
@@ -53,27 +54,37 @@ def make_train_function(
     result = original(model, *args, **kwargs)
     if model.train_function is not previous:
         step = layer_adapter.step_function_of(model.train_function)
+        values = None
         if step is not None:
             is_static = functools.partial(planning.needs_static_size, model)
             read_settings = functools.partial(stock_steps.settings_of, model)
             keys = TraceKeys(is_static, read_settings) if hooks.keys_traces else None
+            values = TraceValues(hooks.worker, model) if hooks.keys_traces else None
             model.train_function = _with_direct_calls(
-                hooks, model.train_function, step, keys, int(model.steps_per_execution)
+                hooks, model.train_function, step, keys, values, int(model.steps_per_execution)
             )
         elif model.run_eagerly:
             steps = int(model.steps_per_execution)
             model.train_function = functools.partial(_eagerly, hooks, model.train_function, steps)
-        if hooks.tracer.all_reduces_gradients:
+        if hooks.worker.has_rounds and hooks.tracer.all_reduces_gradients:
             model.train_function = _with_global_logs(hooks, model, model.train_function)
+        if values is not None:
+            vars(model.train_function)[TRACE_VALUES] = values
     return result
 
 
 def _with_global_logs(hooks: FitHooks, model: keras.Model, train_function: Callable) -> Callable:
+    repeats = hooks.worker.controller.repeats
+    update = repeats.new_update()
+
     @graph_adapter.own_code
     def train(iterator: Any) -> Any:
-        logs, call = train_function(iterator), keras_call.current()
-        is_read = call is not None and call.combines_logs and call.model is model
-        return hooks.batch_logs(model, logs) if is_read else logs
+        call = keras_call.current()
+        if call is None or call.model is not model:
+            return train_function(iterator)
+        repeats.update = update
+        logs = train_function(iterator)
+        return hooks.logs_in_fit(model, logs, call.combines_logs) if call.method == "fit" else logs
 
     return train
 
@@ -135,6 +146,7 @@ def _with_direct_calls(
     train_function: Callable,
     step: Any,
     keys: TraceKeys | None,
+    values: TraceValues | None,
     steps_per_execution: int,
 ) -> Callable:
     """Wraps `train_function` to call the graph of `step` directly while batch shapes repeat.
@@ -153,10 +165,18 @@ def _with_direct_calls(
             step.get_concrete_function(spec)
         return keyed
 
-    def call_through_keras(batch: Any) -> Any:
+    def call_through_keras(batch: Any, iterator: FitIterator) -> Any:
         nonlocal calls_since_trace
         traces = step.experimental_get_tracing_count()
-        logs = train_function(iter([with_trace(batch)]))
+        context = values and values.for_training(*dimensions_of(batch))
+        # The step must run outside of that context, because it may restore a peer's values.
+        with context or contextlib.nullcontext():
+            if keys and keys.first_size is None and not traces:
+                trace_ahead(keys, batch, iterator)
+            keyed = with_trace(with_key(batch))
+            if context:
+                step.get_concrete_function(keyed)
+        logs = train_function(iter([keyed]))
         was_traced = step.experimental_get_tracing_count() != traces
         calls_since_trace = 0 if was_traced else calls_since_trace + 1
         return logs
@@ -175,17 +195,18 @@ def _with_direct_calls(
         take_step = functools.partial(train_on, iterator=iterator)
         return _take_steps(hooks, take_step, iterator, steps_per_execution)
 
+    def trace_ahead(keys: TraceKeys, first: Any, iterator: FitIterator) -> None:
+        if steps_per_execution > 1 and not iterator.has_static_size:
+            _trace_as_in_a_loop(step, keys, first)
+        elif hooks.changes_shares:
+            _trace_for_all_sizes(hooks, step, keys, first)
+        elif not iterator.has_static_size:
+            _choose_first_trace(hooks, step, keys, first)
+        if hooks.worker.has_rounds:
+            compilations = hooks.worker.controller.measurements.compilations
+            compilations.record_generality(keys.has_general_trace)
+
     def train_on(batch: Any, iterator: FitIterator) -> Any:
-        if keys and keys.first_size is None and not step.experimental_get_tracing_count():
-            if steps_per_execution > 1 and not iterator.has_static_size:
-                _trace_as_in_a_loop(step, keys, batch)
-            elif hooks.changes_shares:
-                _trace_for_all_sizes(hooks, step, keys, batch)
-            elif not iterator.has_static_size:
-                _choose_first_trace(hooks, step, keys, batch)
-            if hooks.worker.has_rounds:
-                compilations = hooks.worker.controller.measurements.compilations
-                compilations.record_generality(keys.has_general_trace)
         leaves = tf.nest.flatten(batch)
         shapes = _shapes_of(leaves)
         streak = streaks.get(iterator)
@@ -196,7 +217,7 @@ def _with_direct_calls(
             streak.is_resolved = True
         try:
             if streak.call is None:
-                return call_through_keras(with_key(batch))
+                return call_through_keras(batch, iterator)
             return streak.call(leaves)
         except Exception:
             if call := keras_call.current():

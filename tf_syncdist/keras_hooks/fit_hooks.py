@@ -1,6 +1,7 @@
 """Dispatches the calls of `keras.Model` methods; `fit_driver.py` has the course of a `fit`."""
 
 import contextlib
+import functools
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
@@ -32,6 +33,8 @@ from tf_syncdist.worker.metrics import combining, own_logs, whole_batch_metrics
 from tf_syncdist.worker.worker import Worker
 
 _ARRAYS = ("x", "y", "sample_weight")
+# The attribute of a train function that holds its `TraceValues`.
+TRACE_VALUES = "tf_syncdist_trace_values"
 
 
 class FitHooks:
@@ -204,6 +207,9 @@ class FitHooks:
         if not call.method.startswith("predict"):
             metrics = [v for metric in call.model.metrics for v in metric.variables]
             self.worker.epochs.forget_sums(v if call.is_legacy else v.value for v in metrics)
+        if values := getattr(call.model.train_function, TRACE_VALUES, None):
+            kind = "predict" if call.method.startswith("predict") else "test"
+            call.around_trace = functools.partial(values.for_inference, kind)
         callbacks = call.arguments.get("callbacks")
         if is_validation and self.validation is not None:
             call.cleanup.enter_context(self.validation.divided(call.model, call.data))
@@ -290,6 +296,8 @@ class FitHooks:
     def epoch_logs(self, model: Any, logs: Any) -> Any:
         """Returns the logs of an epoch's last step, combined over all workers."""
         call = keras_call.current()
+        if call is not None and call.method == "evaluate" and isinstance(logs, dict):
+            return own_logs.of_all_devices(model, logs)
         if not (self.worker.has_rounds and call is not None and call.method == "fit" and logs):
             return logs
         return own_logs.common(model, logs, self.worker.logs.combined)
@@ -300,6 +308,14 @@ class FitHooks:
             return logs
         self.worker.epochs.synchronize(compares=False)
         return own_logs.like(logs, own_logs.common(model, logs, self.worker.logs.combined))
+
+    def logs_in_fit(self, model: keras.Model, logs: Any, may_be_read: bool) -> Any:
+        """Like `batch_logs`, but communicates only if no round has carried the metrics."""
+        site = self.worker.controller.step.site
+        has_round = site and site.carried and not site.variables_to_undo.accumulations
+        if may_be_read and not has_round:
+            return self.batch_logs(model, logs)
+        return self.worker.logs.of_last_round(model, logs)
 
     def validation_results(self, model: keras.Model) -> dict[str, Any] | None:
         """Returns the combined metrics of a sharded validation; `None` if it was not sharded."""

@@ -33,6 +33,7 @@ class KerasCall(CallInput):
         is_judged: Whether the step was analyzed before its input was divided.
         is_undivided: Whether every worker computes the whole batch, because of that doubt.
         combines_logs: Whether the workers combine their logs after each batch.
+        around_trace: Returns the context in which to trace a step of inference for a batch.
         cleanup: Is closed when the method returns.
     """
 
@@ -45,6 +46,7 @@ class KerasCall(CallInput):
     is_judged: bool = False
     is_undivided: bool = False
     combines_logs: bool = False
+    around_trace: Callable[[Any], contextlib.AbstractContextManager] = contextlib.nullcontext
     cleanup: contextlib.ExitStack = dataclasses.field(default_factory=contextlib.ExitStack)
 
     def replica_batch_size(self, replicas_in_update: int) -> int | None:

@@ -192,6 +192,9 @@ def final_logs(hooks: FitHooks, original: Callable, model: keras.Model, logs: An
         return validated
 
     def read(logs: Any) -> Any:
+        if call is not None and call.method == "fit" and hooks.worker.has_rounds:
+            hooks.worker.epochs.synchronize()
+            hooks.worker.logs.complete_kept()
         found = original(model, logs)
         return hooks.epoch_logs(model, logs) if found is logs else found
 

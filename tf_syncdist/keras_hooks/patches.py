@@ -72,7 +72,7 @@ from tf_syncdist.tf_internals import (
 )
 from tf_syncdist.tf_internals.datasets import eager_seeds, resources
 from tf_syncdist.tf_internals.patching import Patch
-from tf_syncdist.worker.metrics import means
+from tf_syncdist.worker.metrics import means, own_logs
 
 _METHODS = ("fit", "evaluate", "predict", "train_on_batch", "test_on_batch", "predict_on_batch")
 _Optimizer = keras.optimizers.Optimizer
@@ -175,6 +175,12 @@ PATCHES = [
         layer_adapter.METRICS_OR_LOGS,
         method_hooks.final_logs,
         "The logs of an epoch, and those of a divided validation, have to cover all workers.",
+    ),
+    Patch(
+        layer_adapter.PYTHON_UTILS,
+        layer_adapter.LOGS_TO_PYTHON,
+        own_logs.to_python,
+        "Keras reads the logs of every step, which would wait for its deferred update.",
     ),
     Patch(
         input_adapter.EpochIterator,

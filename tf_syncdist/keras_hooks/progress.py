@@ -3,6 +3,7 @@
 import contextlib
 import os
 import sys
+import time
 from collections.abc import Callable, Iterable
 
 import keras
@@ -13,6 +14,8 @@ from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.keras_hooks.shared_files import each_callback
 
 _SILENT, _BAR, _ONE_LINE = 0, 1, 2
+# Reading a step's logs takes time, and waits for its round.
+_REFRESH_SECONDS = 0.2
 
 
 def choose_verbosity(call: KerasCall, is_chief: bool) -> None:
@@ -69,6 +72,8 @@ class _ChiefLogger(keras.callbacks.ProgbarLogger):
         super().__init__()
         self._is_chief = is_chief
         self._requested = _BAR
+        self._shown: dict = {}
+        self._refresh_at = 0.0
 
     def set_params(self, params: dict) -> None:
         super().set_params(params)
@@ -76,4 +81,10 @@ class _ChiefLogger(keras.callbacks.ProgbarLogger):
 
     def on_epoch_begin(self, epoch: int, logs: dict | None = None) -> None:
         self.verbose = self._requested if self._is_chief() else _SILENT
+        self._refresh_at = 0.0
         super().on_epoch_begin(epoch, logs)
+
+    def on_train_batch_end(self, batch: int, logs: dict | None = None) -> None:
+        if self.verbose == _BAR and time.monotonic() >= self._refresh_at:
+            self._shown, self._refresh_at = dict(logs or {}), time.monotonic() + _REFRESH_SECONDS
+        super().on_train_batch_end(batch, self._shown)

@@ -140,9 +140,9 @@ def needs_static_size(model: keras.Model) -> bool:
     return any(plan.needs_static_size for plan in _plans.get(model.train_function, {}).values())
 
 
-def log_sources(model: keras.Model) -> LogSources:
-    """Returns what the logs of the model's training step are computed from, if it was analyzed."""
-    function = model.train_function
+def log_sources(model: keras.Model, kind: str = "train") -> LogSources:
+    """Returns what the logs of one of the model's steps are computed from, if it was analyzed."""
+    function = getattr(model, f"{kind}_function")
     plans = _plans.get(function, {}) if function is not None else {}
     return next((plan.log_sources for plan in plans.values()), LogSources())
 
@@ -302,9 +302,9 @@ class _Planner:
 
     def _log_sources(self) -> LogSources:
         probe, model = self._last_probe, self.model
-        has_own_logs = self._is_custom or "train_step" in vars(model)
+        has_own_logs = self._is_custom or f"{self.kind}_step" in vars(model)
         has_own_logs |= type(model).compute_metrics is not keras.Model.compute_metrics
-        if probe is None or self.kind != "train" or not has_own_logs:
+        if probe is None or self.kind == "predict" or not has_own_logs:
             return LogSources()
         metrics = list(filter(variable_adapter.is_sync_on_read, self.tracer.registry.alive()))
         return sources_of(probe.logs, probe.trace.graph, metrics)
@@ -448,7 +448,8 @@ class _Planner:
             yield doubts.UNKNOWN_SIZE
         if planned.local_logs and self.kind != "predict":
             yield doubts.local_logs(planned.local_logs)
-        yield from map(doubts.mixed_log, sorted(log_sources.mixed))
+        if self.kind == "train":
+            yield from map(doubts.mixed_log, sorted(log_sources.mixed))
         yield from () if self._last_probe is None else self._last_probe.trace.doubts
 
     def _warn_of_replica_counts(self, planned: PlannedStep) -> None:

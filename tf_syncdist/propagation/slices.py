@@ -42,6 +42,7 @@ class Slice(NamedTuple):
         row_elements: If not 0, the slice is whole rows of so many elements, and may travel as some
             of them.
         priority: When the forward pass uses it first; 0 is the most urgent.
+        unscaled_elements: How many elements at its end the aggregator only sums.
     """
 
     shard: int
@@ -52,6 +53,7 @@ class Slice(NamedTuple):
     spans: tuple[Span, ...]
     row_elements: int = 0
     priority: int = 0
+    unscaled_elements: int = 0
 
     @property
     def nbytes(self) -> int:
@@ -76,6 +78,7 @@ class ExchangePlan(NamedTuple):
         is_even: Whether every bucket has equally much on each shard.
         link: The speed for which an even plan was made.
         slice_bytes: The limits that `plan_by_layers` was given; `None` in other plans.
+        increments_bucket: If `with_increments` has added a last tensor, the number of its bucket.
     """
 
     buckets: tuple[Bucket, ...]
@@ -86,6 +89,7 @@ class ExchangePlan(NamedTuple):
     is_even: bool = False
     link: LinkSpeed = UNMEASURED
     slice_bytes: tuple[int, int] | None = None
+    increments_bucket: int | None = None
 
     @property
     def slices(self) -> tuple[Slice, ...]:
@@ -297,6 +301,54 @@ def without(plan: ExchangePlan, idle: Collection[int]) -> ExchangePlan:
     return spread.plan(b._replace(slices=tuple(map(spread.place, b.slices))) for b in plan.buckets)
 
 
+def with_increments(plan: ExchangePlan, spec: TensorSpec) -> ExchangePlan:
+    """Returns a plan that also carries the increments of metrics, as one more tensor.
+
+    They join the slice that ends the first layer's bucket, which is sent last and needed first. So
+    they cost no message, unless they are large or no gradient has their dtype.
+    """
+    added = len(plan.specs)
+    alike = (t for t, each in enumerate(plan.specs) if each.dtype == spec.dtype)
+    first = next((t for t in alike if plan.specs[t].elements and not plan.specs[t].by_rows), None)
+    number = next(n for n, bucket in enumerate(plan.buckets) if (first or 0) in bucket.tensors)
+    bucket, span = plan.buckets[number], Span(added, 0, spec.elements)
+    counts, nbytes = list(plan.num_slices), list(plan.nbytes)
+    if first is not None and spec.nbytes <= _LEAST_WHOLE_BYTES:
+        *others, host = bucket.slices
+    else:
+        # Shard 0 takes part in every all-reduce.
+        others, priority = list(bucket.slices), min((s.priority for s in bucket.slices), default=0)
+        host = Slice(0, counts[0], spec.dtype, 0, nbytes[0], (), priority=priority)
+        counts[0] += 1
+    grown = host._replace(
+        elements=host.elements + spec.elements,
+        spans=(*host.spans, span),
+        unscaled_elements=spec.elements,
+    )
+    shift = _aligned(grown.nbytes) - _aligned(host.nbytes)
+    nbytes[host.shard] += shift
+
+    def moved(part: Slice) -> Slice:
+        is_behind = part.shard == host.shard and part.index > host.index
+        return part._replace(offset=part.offset + shift) if is_behind else part
+
+    buckets = [*plan.buckets]
+    buckets[number] = Bucket((*bucket.tensors, added), (*others, grown))
+    specs = (*plan.specs, spec)
+    return plan._replace(
+        buckets=tuple(each._replace(slices=tuple(map(moved, each.slices))) for each in buckets),
+        num_slices=tuple(counts),
+        nbytes=tuple(nbytes),
+        layout=layout_of(specs),
+        specs=specs,
+        increments_bucket=number,
+    )
+
+
+def _aligned(nbytes: int) -> int:
+    return -(-nbytes // _ALIGNMENT) * _ALIGNMENT
+
+
 @functools.lru_cache
 def whole_tensors(plan: ExchangePlan) -> dict[int, tuple[int, int]]:
     """Returns which tensors lie in one piece where all slices of a shard lie in one buffer.
@@ -365,7 +417,7 @@ class _Spread:
         """Returns a slice where it lies on the shard that has least so far."""
         shard = self._loads.index(min(self._loads))
         placed = part._replace(shard=shard, index=self._counts[shard], offset=self._ends[shard])
-        nbytes = -(-part.nbytes // _ALIGNMENT) * _ALIGNMENT
+        nbytes = _aligned(part.nbytes)
         self._loads[shard] += nbytes
         self._ends[shard] += 0 if part.row_elements else nbytes
         self._counts[shard] += 1

@@ -549,20 +549,22 @@ class ShareChange(_message.Message):
     def __init__(self, step: _Optional[int] = ..., shares: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class ShareLoad(_message.Message):
-    __slots__ = ("fraction", "seconds", "compile_seconds", "min_fraction", "max_fraction", "remaining_steps")
+    __slots__ = ("fraction", "seconds", "compile_seconds", "min_fraction", "max_fraction", "remaining_steps", "keeps_gradients")
     FRACTION_FIELD_NUMBER: _ClassVar[int]
     SECONDS_FIELD_NUMBER: _ClassVar[int]
     COMPILE_SECONDS_FIELD_NUMBER: _ClassVar[int]
     MIN_FRACTION_FIELD_NUMBER: _ClassVar[int]
     MAX_FRACTION_FIELD_NUMBER: _ClassVar[int]
     REMAINING_STEPS_FIELD_NUMBER: _ClassVar[int]
+    KEEPS_GRADIENTS_FIELD_NUMBER: _ClassVar[int]
     fraction: float
     seconds: float
     compile_seconds: float
     min_fraction: float
     max_fraction: float
     remaining_steps: int
-    def __init__(self, fraction: _Optional[float] = ..., seconds: _Optional[float] = ..., compile_seconds: _Optional[float] = ..., min_fraction: _Optional[float] = ..., max_fraction: _Optional[float] = ..., remaining_steps: _Optional[int] = ...) -> None: ...
+    keeps_gradients: bool
+    def __init__(self, fraction: _Optional[float] = ..., seconds: _Optional[float] = ..., compile_seconds: _Optional[float] = ..., min_fraction: _Optional[float] = ..., max_fraction: _Optional[float] = ..., remaining_steps: _Optional[int] = ..., keeps_gradients: bool = ...) -> None: ...
 
 class WorkerTally(_message.Message):
     __slots__ = ("incarnation", "total", "earlier", "uncounted")
@@ -1094,7 +1096,7 @@ class Location(_message.Message):
     def __init__(self, segment: _Optional[int] = ..., offset: _Optional[int] = ...) -> None: ...
 
 class Contribution(_message.Message):
-    __slots__ = ("step", "all_reduce", "slice", "num_slices", "dtype", "elements", "layout", "location", "row_elements", "priority", "elapsed_seconds", "withheld", "memory", "others", "offset", "buffer_bytes", "lineage", "worker_shares", "weight", "plan", "on_absence")
+    __slots__ = ("step", "all_reduce", "slice", "num_slices", "dtype", "elements", "layout", "location", "row_elements", "priority", "elapsed_seconds", "withheld", "memory", "others", "offset", "buffer_bytes", "lineage", "worker_shares", "weight", "plan", "on_absence", "unscaled_elements")
     STEP_FIELD_NUMBER: _ClassVar[int]
     ALL_REDUCE_FIELD_NUMBER: _ClassVar[int]
     SLICE_FIELD_NUMBER: _ClassVar[int]
@@ -1116,6 +1118,7 @@ class Contribution(_message.Message):
     WEIGHT_FIELD_NUMBER: _ClassVar[int]
     PLAN_FIELD_NUMBER: _ClassVar[int]
     ON_ABSENCE_FIELD_NUMBER: _ClassVar[int]
+    UNSCALED_ELEMENTS_FIELD_NUMBER: _ClassVar[int]
     step: int
     all_reduce: int
     slice: int
@@ -1137,7 +1140,8 @@ class Contribution(_message.Message):
     weight: float
     plan: CutoffPlan
     on_absence: Absence
-    def __init__(self, step: _Optional[int] = ..., all_reduce: _Optional[int] = ..., slice: _Optional[int] = ..., num_slices: _Optional[int] = ..., dtype: _Optional[_Union[DataType, str]] = ..., elements: _Optional[int] = ..., layout: _Optional[int] = ..., location: _Optional[_Union[Location, _Mapping]] = ..., row_elements: _Optional[int] = ..., priority: _Optional[int] = ..., elapsed_seconds: _Optional[float] = ..., withheld: bool = ..., memory: _Optional[_Union[Segment, _Mapping]] = ..., others: _Optional[_Iterable[int]] = ..., offset: _Optional[int] = ..., buffer_bytes: _Optional[int] = ..., lineage: _Optional[int] = ..., worker_shares: _Optional[_Iterable[int]] = ..., weight: _Optional[float] = ..., plan: _Optional[_Union[CutoffPlan, _Mapping]] = ..., on_absence: _Optional[_Union[Absence, str]] = ...) -> None: ...
+    unscaled_elements: int
+    def __init__(self, step: _Optional[int] = ..., all_reduce: _Optional[int] = ..., slice: _Optional[int] = ..., num_slices: _Optional[int] = ..., dtype: _Optional[_Union[DataType, str]] = ..., elements: _Optional[int] = ..., layout: _Optional[int] = ..., location: _Optional[_Union[Location, _Mapping]] = ..., row_elements: _Optional[int] = ..., priority: _Optional[int] = ..., elapsed_seconds: _Optional[float] = ..., withheld: bool = ..., memory: _Optional[_Union[Segment, _Mapping]] = ..., others: _Optional[_Iterable[int]] = ..., offset: _Optional[int] = ..., buffer_bytes: _Optional[int] = ..., lineage: _Optional[int] = ..., worker_shares: _Optional[_Iterable[int]] = ..., weight: _Optional[float] = ..., plan: _Optional[_Union[CutoffPlan, _Mapping]] = ..., on_absence: _Optional[_Union[Absence, str]] = ..., unscaled_elements: _Optional[int] = ...) -> None: ...
 
 class LocalSum(_message.Message):
     __slots__ = ("step", "all_reduce", "slice", "others")

@@ -11,6 +11,7 @@ import tensorflow as tf
 
 from tf_syncdist.errors import ModelMismatchError
 from tf_syncdist.propagation import variable_matching
+from tf_syncdist.step import carried_variables as carried_variables
 from tf_syncdist.step.runtime.divergence import VariableKey
 from tf_syncdist.step.runtime.variable_usage import VariableUsage
 from tf_syncdist.step.traced_step import TracedStep
@@ -171,6 +172,9 @@ class CommonState:
             return False
         used = self._used_by(traced_step)
         self._record_use(traced_step, used)
+        for variable in used:
+            if getattr(variable, "column", None) is not None:
+                variable.is_carried = traced_step.carried is not None
         if traced_step.written is not None:
             scalars = [variable for variable in used if not variable.shape.rank]
             written = self._registry.containers(traced_step.written)
@@ -255,11 +259,12 @@ class CommonState:
 
     def read(self) -> list[np.ndarray]:
         variables = (entry.variable() for entry in self._common)
-        return [np.zeros(0, np.uint8) if v is None else vars_lib.read([v])[0] for v in variables]
+        return [np.zeros(0, np.uint8) if v is None else _common_value(v) for v in variables]
 
     def read_before(self, snapshot: Snapshot) -> list[np.ndarray]:
         saved, pairs = snapshot.first_copies(), zip(self._common, self.read(), strict=True)
-        return [saved.get(id(entry.variable()), value) for entry, value in pairs]
+        of_each = ((entry.variable(), value) for entry, value in pairs)
+        return [value if v is None or v.total else saved.get(id(v), value) for v, value in of_each]
 
     def assign(self, values: Sequence[np.ndarray | None]) -> None:
         for entry, value in zip(self._common, values, strict=True):
@@ -308,7 +313,7 @@ class CommonState:
             self._entry(variable).assignments = _assignments(variable)
             if variable.aggregation is tf.VariableAggregation.SUM:
                 (value,) = vars_lib.read([variable])
-                self._entry(variable).common_sum = value.astype(np.float64)
+                self._entry(variable).common_sum, variable.total = value.astype(np.float64), None
 
     def count_assignments(self) -> int:
         """Returns how often the script has assigned trainable weights outside of a graph."""
@@ -338,6 +343,11 @@ class CommonState:
         """Returns a hash of each synchronized variable whose `id` is not in `leave_out`."""
         compared = (v for v in self._alive() if id(v) not in leave_out)
         return [(self._entry(v).key, vars_lib.fingerprint(v)) for v in compared]
+
+
+def _common_value(variable: tf.Variable) -> np.ndarray:
+    """A summed weight holds only this worker's increments since the last reduction."""
+    return vars_lib.read([variable])[0] if variable.total is None else variable.total.value
 
 
 def _assignments(variable: tf.Variable) -> int:

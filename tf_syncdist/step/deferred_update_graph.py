@@ -28,6 +28,7 @@ import tensorflow as tf
 from tf_syncdist.propagation import policies
 from tf_syncdist.propagation.slices import ExchangePlan, TensorSpec
 from tf_syncdist.step import table_rows
+from tf_syncdist.step.earlier_weights import EarlierWeights
 from tf_syncdist.step.host_transfers import HostTransfers
 from tf_syncdist.step.packs import Packs
 from tf_syncdist.step.runtime.controller import RunController
@@ -90,6 +91,9 @@ class DeferredUpdate:
         self._device, self._transfers = strategy.extended.worker_devices[0], transfers
         # The learning rate, the step number and the sums for the next call of `whole_update`.
         self._results: list[np.ndarray] = []
+        earlier = EarlierWeights()
+        self.release_weights, self.before_update = earlier.release, earlier.restored
+        self._save_weights = earlier.save
 
     # While the step is traced.
 
@@ -172,7 +176,7 @@ class DeferredUpdate:
         if self.plan is None:
             specs = table_rows.specs_of(self._wire)
             self.plan = self._controller.all_reduces.plans.of(specs, _first_uses(graph, variables))
-            self._optimizer, self._update = optimizer, update
+            self._optimizer, self._update, self._weights = optimizer, update, variables
             # The update is passed the values that these have in this step.
             given = ("iteration", "learning_rate")
             slots = [v for v in optimizer.variables if v.path.rsplit("/")[-1] not in given]
@@ -196,6 +200,7 @@ class DeferredUpdate:
 
         layered = functools.partial(send, self._controller.all_reduces.offer_last)
         emitter.by_schedule(site, self.plan, layered, functools.partial(send, exchange))
+        site.all_reduce_ends.append(site.last_exchange)
         self._pushed = len(graph.get_operations())
 
     def emit_replay(self, learning_rate: tf.Tensor) -> None:
@@ -282,6 +287,12 @@ class DeferredUpdate:
         return calls.done()
 
     # The update itself.
+
+    def save_weights(self, step: int, bucket: int, sums: Sequence[np.ndarray]) -> None:
+        """Keeps the weights of a bucket for `before_update`, until `release_weights`."""
+        tensors = self.plan.buckets[bucket].tensors
+        rows = sums[0] if self.plan.specs[tensors[0]].by_rows else None
+        self._save_weights(step, [self._weights[tensor] for tensor in tensors], rows)
 
     def apply_pending(self, arrays: Sequence[np.ndarray], settings: Sequence[np.ndarray]) -> None:
         self._keep(settings, arrays)

@@ -7,6 +7,7 @@ from typing import Any
 
 import tensorflow as tf
 
+from tf_syncdist.step.carried_logs import carry_in_eager_step
 from tf_syncdist.step.runtime.controller import RunController
 from tf_syncdist.step.runtime.step_machine import Mode
 from tf_syncdist.step.step_tracing import StepTracer
@@ -58,6 +59,8 @@ class EagerSteps:
         self._find_variables(traced_step, roots)
         if (extent := self._tracer.context.extent) is not None:
             self._controller.reports.describe_input(batch_size=extent.shape[0])
+        if carries := self._tracer.carries_metrics:
+            carry_in_eager_step(self._tracer, traced_step, has_computed=False)
         mode = self._controller.begin(traced_step, *self._tracer.shares)
         with self._tracer.at(traced_step):
             if mode is Mode.COMPUTE:
@@ -66,6 +69,9 @@ class EagerSteps:
                 self._tracer.replay(traced_step)
             else:
                 self._skip(traced_step, model)
+        if carries and mode is Mode.COMPUTE:
+            # The step may have built its metrics.
+            carry_in_eager_step(self._tracer, traced_step, has_computed=True)
         self._controller.finish(traced_step, [])
         return traced_step.eager_outputs
 
@@ -85,7 +91,10 @@ class EagerSteps:
         traced_step.variables = [c for v in variables for c in variable_adapter.components(v)]
         traced_step.used = set(map(id, variables))
         traced_step.synchronized, traced_step.is_undivided = False, self._tracer.is_undivided
-        traced_step.variables_to_undo = VariablesToUndo(variables, traced_step.optimizers)
+        traced_step.variables_to_undo = undo = VariablesToUndo(variables, traced_step.optimizers)
+        if undo.accumulations:
+            outside = [v for v in found if not self._tracer.registry.knows(v)]
+            undo.follow(self._tracer.assignments, variables, outside)
 
     @contextlib.contextmanager
     def _adding_variables(self, traced_step: TracedStep, roots: tuple) -> Iterator[None]:

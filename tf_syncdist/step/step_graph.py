@@ -12,6 +12,7 @@ import tensorflow as tf
 
 from tf_syncdist.loss_weighting import doubts
 from tf_syncdist.step import weight_decay
+from tf_syncdist.step.carried_logs import NEEDS_UPDATE, CarrierChoice
 from tf_syncdist.step.deferred_update_graph import DeferredUpdate
 from tf_syncdist.step.step_emission import call_trace, emit_step
 from tf_syncdist.step.step_tracing import StepTracer
@@ -48,6 +49,8 @@ def run_in_graph(
                 runs.combine_assigned(averaged)
                 if keeps_in_lockstep:
                     runs.keep_in_lockstep()
+                site.logs = result
+                site.all_reduce_ends = [op for end in site.all_reduce_ends for op in end.awaited()]
                 return result
 
         has_schedules = runs.controller and runs.controller.all_reduces.plans.has_schedules
@@ -57,7 +60,7 @@ def run_in_graph(
         site.schedule = None
         return traced
 
-    traced = _trace(runs, site, trace)
+    traced, carrier = _trace(runs, site, trace)
     if is_keras_training and not averaged:
         updated = {id(v) for _, variables in site.updates for v in variables}
         apart = update_rules.come_apart(traced, runs.registry, updated)
@@ -83,6 +86,8 @@ def run_in_graph(
     owned = [v.value for optimizer, _ in site.updates for v in optimizer.variables]
     site.rules = update_rules.of_kept(traced, runs.registry, owned) | site.rules
     runs.on_traced(site)
+    executed = traced if carrier is None else carrier.apply()
+    site.logs, site.all_reduce_ends = None, []
     if runs.all_reduces_gradients and not runs.is_undivided:
         _check_local_values(runs, site, traced)
     outputs = tf.nest.flatten(traced.structured_outputs, expand_composites=True)
@@ -111,7 +116,7 @@ def run_in_graph(
 
     if runs.all_reduces_gradients:
         _prepare_undo(runs, site, writes, replayed)
-    return emit_step(runs, site, traced, None if site.unlike_replay else replay, inputs)
+    return emit_step(runs, site, executed, None if site.unlike_replay else replay, inputs)
 
 
 def _prepare_undo(
@@ -129,6 +134,8 @@ def _prepare_undo(
                 runs.forbid_deferral(variable, "the forward pass")
             else:
                 last.add(id(variable))
+    elif site.carried is not None and site.carried.all_reduce is None:
+        pass  # The all-reduce of the increments follows the update.
     elif replayed is not None and site.ends_with_update:
         *others, (optimizer, updated) = site.updates
         inner = getattr(optimizer, "inner_optimizer", optimizer)
@@ -141,7 +148,11 @@ def _prepare_undo(
                 if computed[copy] == replayed[copy] and id(variable) not in shared:
                     last.add(id(variable))
     site.is_undivided = runs.is_undivided
-    site.variables_to_undo = VariablesToUndo(written, site.all_optimizers, last)
+    site.variables_to_undo = undo = VariablesToUndo(written, site.all_optimizers, last)
+    if site.deferral is not None or undo.accumulations:
+        # The script runs between the first attempt at such a step and its repetition.
+        outside = [v for v in site.variables if not runs.registry.knows(v)]
+        undo.follow(runs.assignments, runs.registry.containers(site.variables), outside)
 
 
 def _check_local_values(runs: StepTracer, site: TracedStep, traced: Any) -> None:
@@ -187,7 +198,9 @@ def _called_alone(runs: StepTracer, traced: Any) -> Any:
         return call_trace(traced)
 
 
-def _trace(runs: StepTracer, site: TracedStep, trace: Callable[[], Any]) -> Any:
+def _trace(
+    runs: StepTracer, site: TracedStep, trace: Callable[[], Any]
+) -> tuple[Any, CarrierChoice | None]:
     """Traces a training function, and defers its update if the job and the function allow it."""
     capabilities, weighting = runs.capabilities, runs.replica_weighting
     if not (capabilities.updates_at_once or runs.stays_local()):
@@ -196,15 +209,23 @@ def _trace(runs: StepTracer, site: TracedStep, trace: Callable[[], Any]) -> Any:
         )
         if weighting is not None and weighting.planned.plan.has_several_updates:
             site.deferral.refuse("the step has several updates")
-    traced = trace()
+
+    def analyzed() -> tuple[Any, CarrierChoice | None]:
+        traced = trace()
+        return traced, CarrierChoice(runs, site, traced) if runs.carries_metrics else None
+
+    traced, carrier = analyzed()
     if site.deferral is None:
-        return traced
+        return traced, carrier
     is_complete = site.deferral.check(traced.graph)
+    if carrier is not None and carrier.all_reduce is None and not site.deferral.why_not:
+        site.deferral.refuse(NEEDS_UPDATE)
+        is_complete = False
     if why_not := site.deferral.why_not:
         site.deferral = None
         if site.exchanges:
             runs.controller.deferred.refuse(why_not)
-    return traced if is_complete else trace()
+    return (traced, carrier) if is_complete else analyzed()
 
 
 def _first_difference(
@@ -221,7 +242,9 @@ def _first_difference(
     inside = runs.registry.containers(site.variables)
     outside = [v for v in site.variables if not runs.registry.knows(v)]
     for variable in (*inside, *outside):
-        copies = () if is_local(variable) else variable_adapter.components(variable)
+        # A replay gets the increments of a summed weight with the round's result.
+        is_own = is_local(variable) or (site.carried and getattr(variable, "is_carried", False))
+        copies = () if is_own else variable_adapter.components(variable)
         if any(computed[id(v)] != replayed[id(v)] for v in copies):
             return f"the step also writes the variable {variable.name.split(':')[0]!r}"
     return ""

@@ -20,15 +20,17 @@ from tf_syncdist.loss_weighting.denominators import Denominators
 from tf_syncdist.loss_weighting.replica_count import ReplicaCount
 from tf_syncdist.loss_weighting.replica_weighting import ReplicaWeighting
 from tf_syncdist.loss_weighting.weighting import as_complex, as_real, times
-from tf_syncdist.step import table_rows
+from tf_syncdist.step import carried_variables, table_rows
 from tf_syncdist.step.all_reduce_ops import AllReduceOps
 from tf_syncdist.step.batch_statistics import BatchStatistics
 from tf_syncdist.step.context import StepContext
 from tf_syncdist.step.host_transfers import HostTransfers
 from tf_syncdist.step.lone_steps import LoneSteps
 from tf_syncdist.step.runtime.controller import RunController
+from tf_syncdist.step.runtime.totals import Column
 from tf_syncdist.step.step_capabilities import StepCapabilities
 from tf_syncdist.step.traced_step import TracedStep, TrainingFound, apply_updates
+from tf_syncdist.step.undo import Assignments
 from tf_syncdist.step.update import UpdateSequence
 from tf_syncdist.tf_internals import (
     graph_adapter,
@@ -54,6 +56,7 @@ class TracerHost:
         stays_local: Returns whether steps involve no other worker now, as in `evaluate`.
         on_traced: Called with each training step once it is known what the step does.
         read_metric: Returns a metric variable's value over all workers, or `None` if it is local.
+        column_of: Describes how the workers' values of a metric or a summed weight are combined.
         say: Prints a message for the user, once.
     """
 
@@ -63,6 +66,7 @@ class TracerHost:
     stays_local: Callable[[], bool]
     on_traced: Callable[[TracedStep], None]
     read_metric: Callable[[tf.Variable], tf.Tensor | None]
+    column_of: Callable[[tf.Variable], Column]
     say: Callable[[str], None]
 
 
@@ -93,7 +97,8 @@ class StepTracer:
     ) -> None:
         self.strategy, self.registry = host.strategy, host.registry
         self.stays_local, self.on_traced = host.stays_local, host.on_traced
-        self.read_metric, self.say = host.read_metric, host.say
+        self.read_metric, self.column_of, self.say = host.read_metric, host.column_of, host.say
+        self.assignments = Assignments()
         self.controller: RunController | None = None
         self.capabilities = capabilities
         self.program_counts_replicas = False
@@ -125,6 +130,13 @@ class StepTracer:
     def all_reduces_gradients(self) -> bool:
         """Whether an update combines the gradients of several workers."""
         return isinstance(self.controller, RunController) and bool(self.capabilities.shares_batch)
+
+    @property
+    def carries_metrics(self) -> bool:
+        """Whether the rounds of the current step carry the increments of its metrics."""
+        if self.replica_weighting is None or self.stays_local() or not self.all_reduces_gradients:
+            return False
+        return self._active_controller.repeats.are_enabled
 
     @property
     def can_weight_gradients(self) -> bool:
@@ -409,11 +421,24 @@ class StepTracer:
         if not self.capabilities.updates_at_once:
             variable.on_use = self.apply_deferred_update
         variable.on_access = self._record_access
+        variable.before_assignment = self._before_assignment
         self.registry.add(variable)
 
     def _record_access(self, variable: tf.Variable) -> None:
         if (site := self.site) is not None and site.accessed is not None:
             site.accessed[id(variable)] = variable
+        is_outside = site is None and tf.executing_eagerly()
+        if variable.total and is_outside and not variable_adapter.is_sync_on_read(variable):
+            with self._active_controller.up_to_date():
+                carried_variables.apply_total(variable)
+
+    def _before_assignment(self, variable: tf.Variable) -> None:
+        with tf.init_scope():
+            if variable.total is not None:
+                with self._active_controller.up_to_date():
+                    variable.total = None
+            elif not variable.is_carried:
+                self.assignments.record(variable)
 
     def apply_deferred_update(self, variable: tf.Variable) -> None:
         """Applies any deferred optimizer update before `variable` is used outside of a step."""
@@ -491,7 +516,9 @@ class StepTracer:
         recorded.append(graph_effects.nesting(site.root))
         if site.replaying:
             return self._replay_exchange(site, len(recorded) - 1, wire)
-        return self.ops.exchange(site, wire)
+        sums = self.ops.exchange(site, wire)
+        site.all_reduce_ends.append(site.last_exchange)
+        return sums
 
     def _replay_exchange(
         self, site: TracedStep, number: int, wire: Sequence[tf.Tensor]

@@ -141,6 +141,14 @@ class TraceKeys:
         return rows.KeyedBatch(tf.nest.map_structure(_any_rows, batch), None, self.first_size)
 
 
+def dimensions_of(element: Any) -> tuple[list[int], int]:
+    """Returns the global batch's size followed by its other dimensions, and this worker's size."""
+    batch, size = _with_global_size(element)
+    own = variable_adapter.select_replica(0, rows.batch_of(batch))
+    dense = (leaf for leaf in tf.nest.flatten(own) if isinstance(leaf, tf.Tensor))
+    return [size, *(n for leaf in dense for n in leaf.shape[1:])], rows.size_of_arrays(own) or 0
+
+
 def _sizes_of(batch: Any, global_size: int) -> tuple[int, int | None]:
     # With backup workers, the parts of equal batches may differ in size by one example.
     return global_size, rows.size_of_arrays(variable_adapter.select_replica(0, batch))

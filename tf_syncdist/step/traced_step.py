@@ -9,6 +9,7 @@ import tensorflow as tf
 from tf_syncdist.loss_weighting.denominators import Denominators
 from tf_syncdist.propagation.slices import ExchangePlan
 from tf_syncdist.step import table_rows
+from tf_syncdist.step.carried_variables import CarriedVariables
 from tf_syncdist.step.deferred_update_graph import DeferredUpdate
 from tf_syncdist.step.traced_updates import TracedUpdate
 from tf_syncdist.step.undo import VariablesToUndo
@@ -75,6 +76,9 @@ class TracedStep:
         exchanges_before_update: How many all-reduces precede its last update.
         is_undivided: Whether every worker computes the whole batch.
         variables_to_undo: Saves what it writes, in case that it has to be repeated.
+        carried: The variables whose increments its rounds carry, if they do.
+        logs: While it is analyzed, the tensors that it returns.
+        all_reduce_ends: For each all-reduce, the operation of its trace that sends the last bucket.
         replayed_exchanges: Like `exchanges`, for a replay.
         shared_updates: Traced updates, which the computed run and its replay have in common.
         older_optimizers: Optimizers older than Keras 3; a replay knows nothing of them.
@@ -115,11 +119,14 @@ class TracedStep:
         self.local_steps: Any = None
         self.is_undivided = False
         self.variables_to_undo = VariablesToUndo()
+        self.carried: CarriedVariables | None = None
         self.reset()
 
     def reset(self) -> None:
         """Forgets what was found; TensorFlow traces again when variables were created."""
         self.exchanges: list[tuple[str, ...]] = []
+        self.logs: Any = None
+        self.all_reduce_ends: list[Any] = []
         self.exchanges_before_update = 0
         self.changes_gradients = False
         self.custom_update = ""

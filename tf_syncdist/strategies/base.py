@@ -102,6 +102,7 @@ class KerasStrategy(CollectiveMethods, tf.distribute.Strategy):
             stays_local=keras_call.is_local,
             on_traced=self._on_traced,
             read_metric=self._read_metric,
+            column_of=lambda variable: self._worker.epochs.column_of(variable),
             say=self._worker.say_once,
         )
 

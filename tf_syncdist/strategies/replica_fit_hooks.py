@@ -1,7 +1,6 @@
 """Adapts Keras' `fit` to workers that share each global batch."""
 
 import contextlib
-import functools
 import weakref
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -96,7 +95,13 @@ class ReplicaFitHooks(FitHooks):
         if call.trains:
             self._update_other_devices()
         # An enclosing `fit` must not divide the batches of this call.
-        with overriding.changed(self, {"_calls": [*self._calls, call], "step_rows": None}):
+        with (
+            overriding.changed(self, {"_calls": [*self._calls, call], "step_rows": None}),
+            contextlib.ExitStack() as stack,
+        ):
+            if call.trains and self.worker.member is not None:
+                stack.enter_context(self.worker.controller.repeats.in_call())
+                stack.enter_context(self.worker.controller.all_reduces.increments.in_call())
             try:
                 with super().around(call):
                     yield
@@ -188,15 +193,20 @@ class ReplicaFitHooks(FitHooks):
     def take_step(self, step: Callable[[Any], Any], batch: Any) -> Any:
         if self.worker.member is not None:
             self._describe(batch)
-        if self.memory is not None:
-            step = functools.partial(self.memory.take_step, step)
+        memory = self.memory
+
+        def guarded(part: Any, fraction: float | None) -> Any:
+            return step(part) if memory is None else memory.take_step(step, part, fraction)
+
         if self.step_rows is None:
-            return step(batch)
+            return guarded(batch, None)
         session, repeats = self.worker.session, self.worker.controller.repeats
         shares, part_for = session.worker_shares, self.step_rows.part_for
         usual = self.worker.turn_policy.worker_shares
+        count = self.worker.role.num_workers
+        whole = FitBatch(guarded, self._index, count, batch, shares, part_for, usual)
         try:
-            return repeats.take_step(FitBatch(step, batch, shares, part_for, usual))
+            return repeats.take_step(whole)
         finally:
             # A callback may take steps of its own, which always have the user's shares.
             session.use_shares(shares if self.changes_shares else self._shares.shares)

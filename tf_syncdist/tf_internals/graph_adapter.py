@@ -86,6 +86,7 @@ function_def_to_graph = private(
 
 # A control dependency can be given to an operation in a public way only while it is created.
 ADD_CONTROL_INPUT = seam(tf.Operation, "_add_control_input")
+REMOVE_CONTROL_INPUTS = seam(tf.Operation, "_remove_all_control_inputs")
 
 # Where operations are created or executed; see `op_hooks.py`.
 CREATE_OP = seam(FuncGraph, "_create_op_internal")
@@ -248,6 +249,15 @@ def must_compile(call: tf.Operation) -> bool:
 def call_with(function: Any, tensors: Sequence[tf.Tensor], captured: Sequence[tf.Tensor]) -> Any:
     """Calls a concrete function with other captured tensors than those it was traced with."""
     return getattr(function, _CALL_FLAT)(list(tensors), list(captured))
+
+
+def redefined(function: Any) -> Any:
+    """Returns a concrete function with the edits that the graph of `function` has had since."""
+    graph, attributes = function.graph, private(function, "_attrs")
+    edited = _ConcreteFunction.from_func_graph(graph, function.function_type, attributes)
+    # The original owns the graph.
+    edited.original = function
+    return edited
 
 
 def direct_call(function: Any, example: Any, leaves: list) -> Callable[[list], Any] | None:

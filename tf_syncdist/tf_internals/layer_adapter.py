@@ -50,6 +50,9 @@ MOMENTS = seam(keras.layers.BatchNormalization, "_moments")
 
 # After an epoch Keras takes the metrics, or the last step's logs if these have other keys.
 METRICS_OR_LOGS = seam(keras.Model, "_get_metrics_result_or_logs")
+# Keras converts the logs of each step to numbers here, before any callback gets them.
+PYTHON_UTILS = private("keras.src.utils", "python_utils")
+LOGS_TO_PYTHON = seam(PYTHON_UTILS, "pythonify_logs")
 # What `train_on_batch` makes of its logs without `return_dict`.
 LOGS_IN_ORDER = seam(keras.Model, "_flatten_metrics_in_order")
 

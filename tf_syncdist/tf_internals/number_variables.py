@@ -35,6 +35,16 @@ _OF_ONE = (tf.VariableAggregation.NONE, tf.VariableAggregation.ONLY_FIRST_REPLIC
 class _Number:
     # Called with the variable whenever Python code reads or writes it.
     on_access: Callable[[tf.Variable], None] = staticmethod(lambda variable: None)
+    # Called with the variable before it is written, other than by a training step.
+    before_assignment: Callable[[tf.Variable], None] = staticmethod(lambda variable: None)
+    # See `step/carried_variables.py`.
+    total: Any = None
+    column: Any = None
+    is_carried = False
+
+    def _announce_write(self: Any) -> None:
+        if self.distribute_strategy.extended.tracer.site is None and not _is_in_step():
+            self.before_assignment(self)
 
     def _get_replica(self: Any, replica_id: int) -> Any:
         self.on_access(self)
@@ -42,6 +52,7 @@ class _Number:
 
     def _update(self: Any, *args: Any, **kwargs: Any) -> Any:
         self.on_access(self)
+        self._announce_write()
         return super()._update(*args, **kwargs)  # type: ignore[misc]
 
     def __float__(self: Any) -> float:
@@ -267,6 +278,7 @@ class MetricNumber(_Number, variable_adapter.SyncOnReadVariable):
         TensorFlow would divide it by the replicas of all workers, although a read adds up those of
         this worker only.
         """
+        self._announce_write()
         if not self._is_sum_outside_step:
             return super().assign(value, use_locking, name, read_value)
         value = tf.cast(tf.convert_to_tensor(value, dtype_hint=self.dtype), self.dtype)
@@ -306,7 +318,9 @@ class MetricNumber(_Number, variable_adapter.SyncOnReadVariable):
             return getattr(self._get_on_device_or_primary(), name)(*args, **kwargs)
         # A read combines the copies, so the change applies to their combination.
         first = variable_adapter.components(self)[0]
-        first.assign(self.read_value())
+        total = self.read_value()
+        self._announce_write()
+        first.assign(total)
         getattr(first, name)(*args, **kwargs)
         return self.assign(first.read_value())
 

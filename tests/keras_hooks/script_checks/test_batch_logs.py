@@ -1,4 +1,6 @@
-"""Which callbacks read the logs of a training batch."""
+"""Which callbacks may read the logs of a training batch."""
+
+import functools
 
 import keras
 import pytest
@@ -12,30 +14,19 @@ class StopsEarly(Callback):
         self.model.stop_training = logs["accuracy"] > 0.9
 
 
+class PassesOn(StopsEarly):
+    def on_train_batch_end(self, batch, logs=None):
+        super().on_train_batch_end(batch, logs)
+
+
 class FindsRate(Callback):
     def on_batch_end(self, batch, values=None):
         self.losses = [values.get(key) for key in ("loss",)]
 
 
-class Counts(Callback):
+class OwnCheckpoint(ModelCheckpoint):
     def on_train_batch_end(self, batch, logs=None):
-        self.last = batch
-
-
-class PassesOn(Callback):
-    def on_train_batch_end(self, batch, logs=None):
-        super().on_train_batch_end(batch, logs)
-
-
-class ReadsAndPassesOn(Callback):
-    def on_train_batch_end(self, batch, logs=None):
-        super().on_train_batch_end(batch, logs)
         self.loss = logs["loss"]
-
-
-class AsksForGlobalValues(Callback):
-    def on_train_batch_end(self, batch, logs=None):
-        self.loss = self.model.get_metrics_result()["loss"]
 
 
 @pytest.mark.parametrize(
@@ -43,7 +34,9 @@ class AsksForGlobalValues(Callback):
     [
         StopsEarly(),
         FindsRate(),
-        ReadsAndPassesOn(),
+        PassesOn(),
+        OwnCheckpoint("last.keras"),
+        LambdaCallback(on_train_batch_end=functools.partial(print, "train")),
         LambdaCallback(on_train_batch_end=lambda batch, logs: print(logs)),
         ModelCheckpoint("best.keras", "loss", save_best_only=True, save_freq=10),
         ModelCheckpoint("{loss:.2f}.keras", save_freq=10),
@@ -56,10 +49,7 @@ def test_a_reader_is_found(callback):
 
 def test_other_callbacks_cause_no_reduction():
     callbacks = [
-        Counts(),
-        PassesOn(),
-        AsksForGlobalValues(),
-        LambdaCallback(on_train_batch_end=lambda *_: None, on_epoch_end=lambda _, logs: logs),
+        LambdaCallback(on_epoch_end=lambda _, logs: logs),
         ModelCheckpoint("best.keras", save_best_only=True),
         ModelCheckpoint("last.keras", save_freq=10),
         ModelCheckpoint("{epoch:02d}-{batch}.keras", save_freq=10),

@@ -52,9 +52,9 @@ def most_sent(model: keras.Model) -> int:
     """Trains a few steps, and returns how many bytes this worker gives in one of them at most."""
     sent, send = {0: 0}, StepExchanges.send
 
-    def counting(self: StepExchanges, step, used, way, buckets, arrays: list):
+    def counting(self: StepExchanges, step, used, way, buckets, arrays: list, *more):
         sent[step.number] = sent.get(step.number, 0) + sum(a.nbytes for a in arrays)
-        return send(self, step, used, way, buckets, arrays)
+        return send(self, step, used, way, buckets, arrays, *more)
 
     StepExchanges.send = counting
     model.fit(words[: 4 * BATCH_SIZE], targets[: 4 * BATCH_SIZE], batch_size=BATCH_SIZE, verbose=0)

@@ -22,7 +22,10 @@ STEPS = 8
 RATE = 0.5
 
 strategy = tf_syncdist.SyncReplicasStrategy(
-    propagation=PriorityPropagation(slice_elements=4, credit_bytes=16), **task.patience()
+    propagation=PriorityPropagation(slice_elements=4, credit_bytes=16),
+    # A loop that waits for lost workers does not defer its first update after a `fit`.
+    skip_lost_examples=True,
+    **task.patience(),
 )
 worker = strategy.worker_index
 controller = strategy._controller

@@ -44,7 +44,10 @@ def network(optimizer=None, kind=keras.Sequential, **options):
 
 def with_traffic(result):
     plans = STRATEGY._controller.all_reduces.last_plans if STRATEGY else []
-    return result | {"sent": [sum(spec.elements for spec in plan.specs) for plan in plans]}
+    # The last tensor may be the increments of metrics. By themselves, they follow a placeholder.
+    specs = (plan.specs if plan.increments_bucket is None else plan.specs[:-1] for plan in plans)
+    sizes = (sum(spec.elements for spec in each) for each in specs)
+    return result | {"sent": [size for size in sizes if size > 1]}
 
 
 def train(*args, **options):

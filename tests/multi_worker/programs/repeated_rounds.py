@@ -71,7 +71,7 @@ class Absence(keras.callbacks.Callback):
         elif strategy and INDEX == 0 and batch == 1 and self._stop is suspend_until_evicted:
             threading.Thread(target=continue_when_evicted, daemon=True).start()
         if strategy and CONTINUES_AFTER < self._steps:
-            # The epoch's metrics would omit a worker that stays behind until its end.
+            # The worker must return within the epoch, to show that it has the job's metrics.
             marker = DIRECTORY / f"{self._name}.reached.{batch}"
             if IS_VICTIM:
                 marker.touch()
@@ -152,7 +152,7 @@ class SmallDevice(keras.layers.Layer):
 
 
 class Linear(keras.layers.Layer):
-    """Its gradient does not depend on any weight, so an earlier update cannot change it."""
+    """It fills a bucket, so a model of several is updated layer by layer."""
 
     def build(self, shape):
         self.kernel = self.add_weight(shape=(WIDTH, 100_000), initializer="zeros")
@@ -197,7 +197,7 @@ def linear():
     inputs = keras.Input((WIDTH,))
     x = keras.layers.Flatten()(padded(keras.layers.Reshape((WIDTH, 1))(inputs)))
     model = keras.Model(inputs, Linear()(Linear()(Linear()(x)))[:, WIDTH:])
-    model.compile(keras.optimizers.SGD(1e4, momentum=0.5), lambda y, output: (y * output)[:, 0])
+    model.compile(keras.optimizers.SGD(1e4, momentum=0.5), "mse")
     return model
 
 

@@ -8,6 +8,7 @@ import pytest
 
 from tf_syncdist.errors import NonFiniteGradientError
 from tf_syncdist.propagation.slices import TensorSpec, plan, without
+from tf_syncdist.step.runtime.increments import Increments
 from tf_syncdist.step.runtime.step_exchanges import StepExchanges
 from tf_syncdist.step.runtime.step_machine import Event, Step, advance
 from tf_syncdist.step.runtime.step_reports import StepReports
@@ -33,7 +34,7 @@ class Exchanges(StepExchanges):
     """Drives the state machine without actions."""
 
     def __init__(self, session: Session, nonfinite: str) -> None:
-        super().__init__(session, nonfinite, StepReports(), self.handle)
+        super().__init__(session, nonfinite, StepReports(), self.handle, Increments(3))
 
     def handle(self, event: Event) -> Step:
         self.step, _ = advance(self.step, event)

@@ -38,7 +38,7 @@ _DEADLINE_SECONDS = 100.0
 class Program:
     """Variables that are trained, and the place in the program where they are."""
 
-    unlike_replay, local_steps, synchronized = "", None, False
+    unlike_replay, local_steps, synchronized, carried = "", None, False, None
     variables_to_undo = types.SimpleNamespace(accumulations=())
 
     def __init__(self, elements: int) -> None:

@@ -7,6 +7,7 @@ from tf_syncdist.aggregation.rounds.round_events import Closed
 from tf_syncdist.aggregation.workers.part import JobPart, Shard
 from tf_syncdist.balancing.proportions import Shares, holders
 from tf_syncdist.balancing.share_schedule import (
+    AbsenceCost,
     Load,
     ShareChange,
     ShareScheduler,
@@ -23,15 +24,20 @@ class ShareChanges(JobPart):
     def __init__(self, shard: Shard) -> None:
         super().__init__(shard)
         self._scheduler = ShareScheduler(shard.hello.num_workers)
+        self._absence = AbsenceCost(shard.hello.num_workers)
         self._follows_speeds = Trait.AUTO_SHARES in shard.traits
         has_shares = self._follows_speeds or shard.hello.repeats_rounds
         self._is_active = has_shares and not self._rounds.follows
         # The latest step with a result, and the workers that have had a share in that result.
         self._step, self._holders = -1, set[int]()
+        # The shares of that step's first attempt.
+        self._first_shares: Shares = ()
         # The last step that was repeated without each worker.
         self._missed: dict[int, int] = {}
 
     def record(self, worker: int, message: pb.StepFinished) -> None:
+        check_seconds(message.load.compile_seconds, worker)
+        self._absence.record(worker, message.load.compile_seconds, message.load.keeps_gradients)
         if not self._follows_speeds:
             return
         load = Load(*(getattr(message.load, name) for name in Load._fields))
@@ -46,7 +52,7 @@ class ShareChanges(JobPart):
         step, present = closed[0].key.run, {*holders(in_use, self._hello.num_workers)}
         is_new_step = step != self._step
         if is_new_step:
-            self._step, self._holders = step, present
+            self._step, self._holders, self._first_shares = step, present, in_use
         is_first_attempt = present == self._holders and step not in self._missed.values()
         for one in closed:
             if one.absence == pb.REPEAT:
@@ -62,7 +68,10 @@ class ShareChanges(JobPart):
         recorded = self._quorum.state.message.share_changes
         schedule = [ShareChange(change.step, tuple(change.shares)) for change in recorded]
         previous = self._rounds.runs_announced - 1
-        present = self._present(previous, schedule[-1].shares if schedule else in_use)
+        latest = schedule[-1].shares if schedule else self._first_shares
+        present = self._present(previous, latest)
+        if self._absence.is_worth_waiting(schedule, latest, present, self._clock()):
+            return
         first = first_step(step, previous, first_changeable)
         if self._follows_speeds:
             extended = self._scheduler.extended(schedule, first, present, in_use)

@@ -126,7 +126,11 @@ class DenseSlice(SliceSum):
         """Makes the result of the sum, once all values are added."""
         self._take_parts()
         present, expected = self._scaling(replicas_to_aggregate)
-        if present != expected or self._terms[-1] is not self._result:
+        if self._message.unscaled_elements:
+            if self._terms[-1] is not self._result:
+                sums.add_terms(self._terms, self._result)
+            sums.scale(self._result.values[: -self._message.unscaled_elements], present, expected)
+        elif present != expected or self._terms[-1] is not self._result:
             sums.add_terms(self._terms, self._result, lambda s: sums.scale(s, present, expected))
         self._total = self._result = None
         self._terms.clear()

@@ -84,7 +84,7 @@ class TrainingResult:
 
     def _value_of(self, variable: Any) -> np.ndarray:
         # Under model averaging, `numpy` first updates the central model.
-        is_lazy = self._setting.is_data_parallel
+        is_lazy = self._setting.is_data_parallel and not getattr(variable.value, "total", None)
         return variables.read([variable.value])[0] if is_lazy else np.asarray(variable.numpy())
 
     def _total_of(self, metric: tf.Variable) -> np.ndarray:
@@ -107,6 +107,7 @@ class TrainingResult:
         for metric, copies in zip(
             self._trainee.metric_variables(), result["metrics"], strict=False
         ):
+            metric.value.total = None
             for copy, value in zip(variable_adapter.components(metric.value), copies, strict=False):
                 if copy.shape == value.shape:
                     copy.assign(value)

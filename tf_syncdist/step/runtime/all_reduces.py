@@ -6,10 +6,13 @@ import numpy as np
 
 from tf_syncdist.propagation.slices import ExchangePlan, TensorSpec
 from tf_syncdist.step.runtime.bucket_plans import BucketPlans
+from tf_syncdist.step.runtime.increments import Increments
 from tf_syncdist.step.runtime.step_driver import StepDriver, remember_first_error
 from tf_syncdist.step.runtime.step_exchanges import StepExchanges, zeros
-from tf_syncdist.step.runtime.step_machine import Signal
+from tf_syncdist.step.runtime.step_machine import Signal, Step
 from tf_syncdist.step.runtime.step_measurements import StepMeasurements
+
+_PLACEHOLDER = np.zeros(1, np.float32)
 
 
 class AllReduces:
@@ -21,8 +24,9 @@ class AllReduces:
         plans: BucketPlans,
         exchanges: StepExchanges,
         measurements: StepMeasurements,
+        increments: Increments,
     ) -> None:
-        self.plans = plans
+        self.plans, self.increments = plans, increments
         self._driver, self._exchanges, self._measurements = driver, exchanges, measurements
 
     @property
@@ -55,6 +59,16 @@ class AllReduces:
         plan = self.plans.of(specs)
         ordered = [array for bucket in plan.buckets for t in bucket.tensors for array in values[t]]
         return self.exchange_last(plan, 0, ordered)
+
+    def exchange_increments(self) -> None:
+        """Ends a step with an all-reduce of its increments, if none of its own can carry them."""
+        step = self._driver.step
+        carried, attempt = step.site and step.site.carried, step.attempt
+        if not carried or carried.all_reduce is not None or attempt.is_earlier:
+            return
+        if step.sums.all_reduces > attempt.first_all_reduce and not step.only_collects:
+            self._driver.handle(attempt._replace(has_ended=True))
+            self.exchange([_PLACEHOLDER])
 
     def offer(self, plan: ExchangePlan, number: int, arrays: Sequence[np.ndarray]) -> None:
         """Sends one bucket of the next all-reduce, as soon as it has been computed."""
@@ -108,8 +122,9 @@ class AllReduces:
     def _send_zeros(self, plan: ExchangePlan) -> ExchangePlan:
         step = self._driver.step
         used = self.plans.in_step(step, plan)
+        increments = self._increments_of(step)
         if step.contributes:
-            self._exchanges.send(step, used, plan, plan.buckets, zeros(plan))
+            self._exchanges.send(step, used, plan, plan.buckets, zeros(plan), increments)
         return used
 
     def _send_rest(
@@ -117,6 +132,12 @@ class AllReduces:
     ) -> ExchangePlan:
         step = self._driver.step
         used = self.plans.in_step(step, plan)
-        self._exchanges.send(step, used, plan, plan.buckets[number:], arrays)
+        increments = self._increments_of(step)
+        self._exchanges.send(step, used, plan, plan.buckets[number:], arrays, increments)
         self._measurements.record_computed(step.number)
         return used
+
+    def _increments_of(self, step: Step) -> np.ndarray | None:
+        if (carried := step.carried_now) is None or step.only_collects:
+            return None
+        return self.increments.send(step.number, carried)

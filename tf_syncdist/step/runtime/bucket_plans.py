@@ -3,7 +3,7 @@
 from collections.abc import Callable, Sequence
 
 from tf_syncdist.propagation.link_speed import UNMEASURED, LinkSpeed
-from tf_syncdist.propagation.slices import ExchangePlan, TensorSpec
+from tf_syncdist.propagation.slices import ExchangePlan, TensorSpec, with_increments
 from tf_syncdist.step.runtime.step_machine import Step
 from tf_syncdist.step.runtime.step_reports import StepReports
 from tf_syncdist.transport.session.session import Session
@@ -29,6 +29,8 @@ class BucketPlans:
         self._session, self._cut, self._reports = session, cut, reports
         self._plans: dict[tuple, ExchangePlan] = {}
         self._large_buckets: dict[tuple, ExchangePlan | None] = {}
+        # By the `id` of a plan and the spec of the increments: that plan, and the one with both.
+        self._with_increments: dict[tuple, tuple[ExchangePlan, ExchangePlan]] = {}
 
     def link(self) -> LinkSpeed:
         """Returns the speed that the plans assume. The first call may wait for all workers."""
@@ -61,7 +63,7 @@ class BucketPlans:
         return not self.has_schedules or self._session.job_state.is_layered(step)
 
     def in_step(self, step: Step, plan: ExchangePlan) -> ExchangePlan:
-        """Adapts a traced plan to the step's schedule, and to the shards that are in use."""
+        """Adapts a traced plan to the step's schedule, its metrics, and the shards in use."""
         if self.has_schedules:
             # With `AutoPropagation`, only the plan of a deferred update differs from large buckets.
             large = self.large_buckets(plan.specs) or self.of(plan.specs)
@@ -70,4 +72,10 @@ class BucketPlans:
                 self._reports.record_schedules(sum(layered.num_slices) - sum(large.num_slices))
             plan = layered if step.is_layered else large
         shares = self._session.shares
-        return plan if shares is None else shares.shared_out(step.number, plan)
+        plan = plan if shares is None else shares.shared_out(step.number, plan)
+        if (carried := step.carried_now) is None:
+            return plan
+        key = id(plan), carried.layout.spec
+        if key not in self._with_increments:
+            self._with_increments[key] = plan, with_increments(plan, carried.layout.spec)
+        return self._with_increments[key][1]

@@ -14,9 +14,9 @@ from tf_syncdist.step.runtime.all_reduces import AllReduces
 from tf_syncdist.step.runtime.bucket_plans import BucketPlans
 from tf_syncdist.step.runtime.common_notices import CommonNotices
 from tf_syncdist.step.runtime.deferred_updates import DeferredUpdates
+from tf_syncdist.step.runtime.increments import Increments
 from tf_syncdist.step.runtime.input_passes import InputPasses
 from tf_syncdist.step.runtime.interfaces import StepRecord, VariableStore
-from tf_syncdist.step.runtime.passes import Passes
 from tf_syncdist.step.runtime.repeats import Repeats
 from tf_syncdist.step.runtime.state_sync import StateSync
 from tf_syncdist.step.runtime.step_driver import IncompleteRound, remember_first_error
@@ -71,17 +71,19 @@ class RunController:
         self._on_begin, self._on_notice, self._after_round = on_begin, on_notice, after_round
         self._changed = threading.Condition(threading.RLock())
         self._explained: weakref.WeakSet[StepRecord] = weakref.WeakSet()
-        self.state = StateSync(session, store, self, on_notice)
+        self._increments = increments = Increments(session.config.worker)
+        self.state = StateSync(session, store, self, increments, on_notice)
         self.notices = CommonNotices(session, on_notice)
         self.reports = reports = StepReports(counts_examples)
         self.input = InputPasses(session, reports)
-        self._exchanges = exchanges = StepExchanges(session, nonfinite, reports, self.handle)
+        exchanges = StepExchanges(session, nonfinite, reports, self.handle, increments)
+        self._exchanges = exchanges
         self.measurements = measurements = StepMeasurements(
             session, reports, exchanges, self.input.times, self.notices.say_once, clock
         )
         plans = BucketPlans(session, cut, reports, overlaps and nonfinite == "pass", has_schedules)
-        self.all_reduces = AllReduces(self, plans, exchanges, measurements)
-        self.repeats = Repeats(self, session, Passes(self, exchanges))
+        self.all_reduces = AllReduces(self, plans, exchanges, measurements, increments)
+        self.repeats = Repeats(self, session, exchanges, increments)
         parts = self.input, exchanges, measurements, self.repeats
         self.deferred = DeferredUpdates(self, self._changed, session, *parts, self._on_settle)
         session.answer_state_requests_with(self.answer_state_requests)
@@ -113,10 +115,11 @@ class RunController:
             if is_new:
                 self._on_begin()
                 self.state.record_step(site)
+                self._increments.begin_step(site.carried)
             self._session.begin_run()
             self.measurements.record_function(site)
             if not attempt.continues:
-                self._exchanges.begin_attempt()
+                self._exchanges.begin_attempt(self.step)
             step = self.handle(machine.Begin(site))
             is_past_input = is_new and self.input.enter_step(step.number)
             share = float(sum(shares or [1]))
@@ -133,6 +136,7 @@ class RunController:
                     share=share,
                 )
                 step = self.handle(checked)
+            self._increments.begin_pass(step, share)
             if not attempt.continues:
                 self.repeats.begin(step, site)
             self.repeats.passes.begin(site)
@@ -142,6 +146,8 @@ class RunController:
     def finish(self, site: StepRecord, outputs: Sequence[np.ndarray] | None) -> None:
         """Ends a step. Later replays of the site return its `outputs`."""
         with remember_first_error(self):
+            self.all_reduces.exchange_increments()
+            self._increments.end_pass()
             self.measurements.end(self.step)
             results = self._session.exchanges
             has_diverged = results.differs and not self.step.is_ahead
@@ -277,6 +283,8 @@ class RunController:
         return Round.CLOSED if has_sums else Round.GONE
 
     def _report(self, step: Step) -> None:
+        self._increments.commit(step.number)
+        self._exchanges.release_own_values()
         self.measurements.record_speed(step)
         report = self.reports.completed(step)
         self._session.finish(report)

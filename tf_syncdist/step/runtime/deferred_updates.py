@@ -12,8 +12,8 @@ from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.step.runtime.input_passes import InputPasses
 from tf_syncdist.step.runtime.repeats import Repeats
 from tf_syncdist.step.runtime.step_driver import IncompleteRound, StepDriver, remember_first_error
-from tf_syncdist.step.runtime.step_exchanges import StepExchanges, as_arrays
-from tf_syncdist.step.runtime.step_machine import Deferred, Signal, Step
+from tf_syncdist.step.runtime.step_exchanges import StepExchanges, as_arrays, of_graph
+from tf_syncdist.step.runtime.step_machine import Deferred, Phase, Signal, Step
 from tf_syncdist.step.runtime.step_measurements import StepMeasurements
 from tf_syncdist.transport.session.session import Session
 
@@ -52,11 +52,18 @@ class DeferredUpdates:
 
     def part(self, number: int) -> list[np.ndarray]:
         with remember_first_error(self._driver):
-            return self._receive(number, len(self._pending()[1].plan.buckets) - 1 - number)
+            previous, update = self._pending()
+            sums = self._receive(number, len(update.plan.buckets) - 1 - number)
+            if previous.site and self._exchanges.may_be_incomplete(previous, number):
+                # A repetition would have to compute with the weights before this update.
+                previous.site.deferral.save_weights(previous.number, number, sums)
+            return sums
 
     def finish(self) -> None:
         with remember_first_error(self._driver):
             self._measurements.record_applied()
+            if (site := self._pending()[0].site) is not None:
+                site.deferral.release_weights()
             self._driver.handle(Signal.APPLIED)
 
     # Called from outside of the graph.
@@ -73,6 +80,17 @@ class DeferredUpdates:
                 self._driver.handle(Signal.SETTLE)
             if not self._repeats.complete_previous():
                 return
+
+    def await_increments(self, number: int) -> None:
+        """Waits for the sums of a step's increments, and leaves its update deferred if it can."""
+        with remember_first_error(self._driver), self._changed:
+            step = self._driver.step
+            if step.previous is None or step.previous.number != number:
+                return
+            is_waiting = step.phase is Phase.IDLE and step.previous.phase is Phase.DEFERRED
+            if is_waiting and self._exchanges.receive_increments(step.previous):
+                return
+        self._driver.up_to_date()
 
     def refuse(self, why: str) -> None:
         """Records why a step was traced with an immediate update."""
@@ -134,7 +152,8 @@ class DeferredUpdates:
             if update.applied:
                 previous.site.deferral.apply_buckets(dict(parts[update.applied :]), update.settings)
             else:
-                previous.site.deferral.apply_pending(as_arrays(update.buffers), update.settings)
+                sums = as_arrays(of_graph(update.plan, update.buffers))
+                previous.site.deferral.apply_pending(sums, update.settings)
             self._input.times.add_update(self._measurements.clock() - started)
         self.finish()
 

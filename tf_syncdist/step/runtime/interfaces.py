@@ -3,13 +3,17 @@
 `step/` implements both with TensorFlow, and the simulator implements them without it.
 """
 
+import enum
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from typing import Any, Protocol
 
 import numpy as np
 
 from tf_syncdist.balancing.proportions import Shares
 from tf_syncdist.propagation.variable_matching import Spec
+from tf_syncdist.step.runtime.totals import Column as Column
+from tf_syncdist.step.runtime.totals import Layout, Total
 
 
 class Snapshot(Protocol):
@@ -17,10 +21,18 @@ class Snapshot(Protocol):
 
     def restore(self) -> None: ...
 
-    def restore_metrics(self) -> None: ...
-
-    def restore_all_but_sums(self) -> None:
+    def restore_all_but_sums(self, keeps_statistics: bool = False) -> None:
         """Keeps what the passes of a step add up, such as metrics and accumulated gradients."""
+
+    def as_first_read(self, is_replaced: Callable[[], bool]) -> AbstractContextManager:
+        """Returns a context that undoes what the script has assigned since the snapshot.
+
+        Args:
+            is_replaced: Returns on exit whether a peer's state has replaced the variables.
+        """
+
+    def was_assigned(self, accumulation: Accumulation) -> bool:
+        """Returns whether the script has replaced an optimizer's state since the snapshot."""
 
 
 class Accumulation(Protocol):
@@ -36,6 +48,14 @@ class Accumulation(Protocol):
 
     def clear(self) -> None:
         """Drops the accumulated gradients."""
+
+
+class Parts(enum.Enum):
+    """Whether a collective between two steps has had all parts of the accumulated gradients."""
+
+    COMPLETE = enum.auto()
+    RECOMPUTED = enum.auto()  # Other workers have them now, so the collective must be repeated.
+    LOST = enum.auto()
 
 
 class Undoable(Protocol):
@@ -58,6 +78,32 @@ class Undoable(Protocol):
         """Covers all of them, and takes no memory on a GPU."""
 
 
+class Carried(Protocol):
+    """The metrics and summed weights of a step, whose increments travel with its gradients.
+
+    Attributes:
+        variables: Those variables.
+        layout: Arranges the increments in one array.
+        all_reduce: The number of the all-reduce that carries that array. The graph completes its
+            writes before that one. `None` if the array needs an all-reduce of its own at the end.
+    """
+
+    variables: Sequence[Any]
+    layout: Layout
+    all_reduce: int | None
+
+    def totals(self) -> Sequence[Total]:
+        """Returns the record of each variable. A variable that has none gets a new one."""
+
+    def known_totals(self) -> Sequence[Total | None]:
+        """Returns the records that exist. The script's assignment to a variable removes its one."""
+
+    def read(self) -> list[np.ndarray]:
+        """Returns this worker's own value of each variable."""
+
+    def write(self, values: Sequence[np.ndarray]) -> None: ...
+
+
 class StepRecord(Protocol):
     """A call site of a training step in the user's script; see `TracedStep` for the attributes."""
 
@@ -71,6 +117,7 @@ class StepRecord(Protocol):
     deferral: Any
     local_steps: Any
     is_undivided: bool
+    carried: Carried | None
 
     @property
     def variables_to_undo(self) -> Undoable: ...
@@ -94,8 +141,12 @@ class Batch(Protocol):
     def usual_shares(self) -> Shares:
         """The shares that the user has chosen the batch size for."""
 
-    def compute(self, shares: Shares) -> Any:
-        """Calls the step's graph with this worker's part, and returns its result."""
+    @property
+    def size(self) -> int:
+        """Its number of examples."""
+
+    def compute(self, shares: Shares, owner: int | None) -> Any:
+        """Calls the step's graph with one worker's part, or with no examples; returns the logs."""
 
     def in_own_context(self, work: Callable[[], Any]) -> None:
         """Calls `work` as if from the batch's `fit`, whatever the caller is in the middle of."""

@@ -24,6 +24,11 @@ class PassSums:
     def clear(self) -> None:
         self._values, self._weights = {}, {}
 
+    def begin_with(self, plan: ExchangePlan, values: Values, weight: float | None) -> None:
+        """Counts the values that an earlier attempt has sent as the first pass."""
+        key = tuple(plan.specs)
+        self._values, self._weights = {key: dict(values)}, {key: weight or 0.0}
+
     def add(
         self,
         plan: ExchangePlan,

@@ -11,6 +11,7 @@ from tf_syncdist.errors import MissingExamplesError
 from tf_syncdist.propagation.variable_matching import Spec
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.step.runtime.hook_position import Hook, HookPosition
+from tf_syncdist.step.runtime.increments import Increments
 from tf_syncdist.step.runtime.interfaces import ScriptStore, StepRecord, VariableStore
 from tf_syncdist.step.runtime.step_driver import StepDriver
 from tf_syncdist.step.runtime.step_machine import (
@@ -37,6 +38,7 @@ class _State(NamedTuple):
     position: HookPosition | None = None
     script: Any = None
     omits_script: bool = False
+    totals: Any = None
 
 
 class StateSync:
@@ -53,8 +55,14 @@ class StateSync:
     """
 
     def __init__(
-        self, session: Session, store: VariableStore, steps: StepDriver, warn: Callable[[str], None]
+        self,
+        session: Session,
+        store: VariableStore,
+        steps: StepDriver,
+        increments: Increments,
+        warn: Callable[[str], None],
     ) -> None:
+        self._increments = increments
         self.fit = 0
         self.was_frozen = False
         self.training_callbacks: frozenset[str] = frozenset()
@@ -156,6 +164,7 @@ class StateSync:
         if is_skipped:
             # The hooks of the skipped steps may have assigned a learning rate or weights.
             self._store.assign(awaited.values)
+            self._increments.restore(awaited.totals)
 
     def _restore_script(self, state: Any) -> None:
         if self._script is not None and state is not None:
@@ -307,15 +316,19 @@ class StateSync:
     def _receive_script(self, state: GivenVariables) -> None:
         if not state.attachment:
             return
-        fields, script, callbacks = value_trees.from_buffer(memoryview(state.attachment))
+        fields, script, callbacks, totals = value_trees.from_buffer(memoryview(state.attachment))
         self.add_training_callbacks(callbacks)
         if fields is None or self._position is None:
+            self._increments.restore(totals)
             return
         position = HookPosition(*fields)
         if position == self._position:
             self._restore_script(script)
-        elif position > self._position and position.fit == self.fit:
-            self._steps.handle(Awaits(AwaitedState(state.values, position, script)))
+        if position > self._position and position.fit == self.fit:
+            self._steps.handle(Awaits(AwaitedState(state.values, position, script, totals)))
+        elif (position.fit, position.epoch) == (self._position.fit, self._position.epoch):
+            # Keras has reset the metrics of an earlier epoch.
+            self._increments.restore(totals)
 
     def _resume(self, manifest: pb.StateManifest, is_level: bool = False) -> None:
         missed = max(0, manifest.rounds - self.rounds)
@@ -389,8 +402,9 @@ class StateSync:
     def _send(self, state: _State, step: int) -> None:
         session = self._session
         attachment, callbacks = b"", sorted(self.training_callbacks)
-        if state.position is not None or callbacks:
-            attachment = b"".join(value_trees.to_buffers((state.position, state.script, callbacks)))
+        if state.position is not None or callbacks or state.totals:
+            parts = state.position, state.script, callbacks, state.totals
+            attachment = b"".join(value_trees.to_buffers(parts))
         for request in () if self._lag.lacks_state else session.states.take_state_requests():
             step, sections = max(step, self._lag.resume_at), state.last_sections
             session.states.give_variables(
@@ -400,11 +414,13 @@ class StateSync:
     def _read(self, store: VariableStore, omits_script: bool = False) -> _State:
         # The values come first: a variable that is freed meanwhile then has no name.
         values, awaited = store.read(), self._lag.awaited
-        position, script = self._position, None
+        position, script, totals = self._position, None, self._increments.read_for_peer()
         if awaited is not None:
             pairs = zip(values, awaited.values, strict=True)
             values = [own if restored is None else restored for own, restored in pairs]
             position, script, omits_script = awaited.position, awaited.script, False
+            totals = awaited.totals
         elif position is not None and self._script is not None and not omits_script:
             script = self._script.read_for_peer()
-        return _State(values, store.specs(), store.last_sections(), position, script, omits_script)
+        specs, sections = store.specs(), store.last_sections()
+        return _State(values, specs, sections, position, script, omits_script, totals)

@@ -5,7 +5,7 @@ import dataclasses
 import sys
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 import numpy as np
 
@@ -15,8 +15,9 @@ from tf_syncdist.observability.timeline import Timeline
 from tf_syncdist.propagation.rows import RowCollector, Rows
 from tf_syncdist.propagation.slices import Bucket, ExchangePlan, TensorSpec
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
+from tf_syncdist.step.runtime.increments import Increments
 from tf_syncdist.step.runtime.nan_origin import NanOrigin
-from tf_syncdist.step.runtime.pass_sums import PassSums
+from tf_syncdist.step.runtime.pass_sums import PassSums, Values
 from tf_syncdist.step.runtime.step_driver import IncompleteRound
 from tf_syncdist.step.runtime.step_machine import (
     Deferred,
@@ -98,6 +99,15 @@ class Refusal:
     is_sent: bool = False
 
 
+class _Contribution(NamedTuple):
+    """What this worker has sent for the only all-reduce of a step."""
+
+    step: int
+    plan: ExchangePlan
+    values: Values
+    weight: float | None
+
+
 class StepExchanges:
     """Holds the buffers of the all-reduce in progress. `handle` is the state machine's driver.
 
@@ -115,7 +125,9 @@ class StepExchanges:
         nonfinite: str,
         reports: StepReports,
         handle: Callable[[Event], Step],
+        increments: Increments,
     ) -> None:
+        self._increments = increments
         self.nonfinite_rounds, self.wait_seconds = 0, 0.0
         self.last_plans: list[ExchangePlan] = []
         self._session, self._nonfinite = session, nonfinite
@@ -129,11 +141,29 @@ class StepExchanges:
         # may have applied them already, so all must keep them.
         self._kept: dict[int, Output] = {}
         self._kept_step = -1
+        # It stays until its round is complete, so that a repetition need not compute it again.
+        self._own: _Contribution | None = None
+        # The step whose deferred increments have been received ahead of its update, with the
+        # result of that wait.
+        self._early: tuple[tuple[int, int], tuple[int, int] | None] | None = None
         self.reset()
 
-    def begin_attempt(self) -> None:
+    def begin_attempt(self, step: Step) -> None:
         self.reset()
         self._pass_sums.clear()
+        if self._own is not None and self._own.step == step.number and not step.attempt.is_repeat:
+            self._own = None
+        is_survivor = self._session.config.worker in step.attempt.survivors
+        if is_survivor and self._own is not None and self.has_own_values(step.number):
+            self._pass_sums.begin_with(*self._own[1:])
+
+    def has_own_values(self, step: int) -> bool:
+        """Returns whether this worker still has all that it sent in a step's first attempt."""
+        own = self._own
+        return own is not None and own.step == step and len(own.values) == len(own.plan.specs)
+
+    def release_own_values(self) -> None:
+        self._own = None
 
     def reset(self) -> None:
         """Prepares for the next all-reduce."""
@@ -159,8 +189,12 @@ class StepExchanges:
         plan: ExchangePlan,
         buckets: Sequence[Bucket],
         arrays: Sequence[np.ndarray],
+        increments: np.ndarray | None = None,
     ) -> None:
-        """Takes the values of some buckets of `plan`, and sends the complete buckets of `used`."""
+        """Takes the values of some buckets of `plan`, and sends the complete buckets of `used`.
+
+        If `used` carries `increments`, they must come with the last buckets.
+        """
         refusal, on_absence = self.refusal, step.attempt.on_absence
         if not step.contributes or step.site is None or (refusal and refusal.to_skip):
             return
@@ -175,9 +209,15 @@ class StepExchanges:
             return
         if self._nonfinite != "pass" and not step.sums.is_withholding:
             step = self._check_finite(step, tensors)
+        gradients = tensors
+        if on_absence == pb.REPEAT and not index:
+            if self._own is None or self._own.step != step.number:
+                self._own = _Contribution(step.number, plan, {}, weight)
+            self._own.values.update(tensors)
         if used is not plan:
             before = set(self._collected)
-            tensors = self._collected = self._collected | tensors
+            gradients = self._collected = self._collected | tensors
+            tensors = gradients if increments is None else gradients | {len(plan.specs): increments}
             buckets = [
                 b
                 for b in used.buckets
@@ -197,7 +237,8 @@ class StepExchanges:
         started = time.monotonic()
         session.send(step.number, index, used, sent, buckets, weight, on_absence)
         self._count_wait(started)
-        if warning := self._nan_origin.on_sent(step.number, site, index, sent, len(plan.specs)):
+        checked = gradients if sent else {}
+        if warning := self._nan_origin.on_sent(step.number, site, index, checked, len(plan.specs)):
             session.on_warning(warning)
 
     def end_pass(self, plan: ExchangePlan) -> list[np.ndarray]:
@@ -219,7 +260,7 @@ class StepExchanges:
         """
         if self.refusal and self.refusal.to_skip:
             self.refusal.to_skip -= 1
-            return as_arrays(self._allocate(plan.specs), is_lost=True)
+            return as_arrays(of_graph(plan, self._allocate(plan.specs)), is_lost=True)
         results, index = self._end(step, plan), step.sums.all_reduces
         shared: dict[int, np.ndarray] | None = {} if in_place else None
         slices = self._wait(step, index, plan, results, in_place=shared)
@@ -229,6 +270,9 @@ class StepExchanges:
         keeps = is_deferrable and step.is_layered
         if not is_lost and self._lacking(step, index, results, range(len(results)), keeps):
             self._end_attempt(step, index, results, keeps)
+        if plan.increments_bucket is not None and not is_lost:
+            self._increments.receive(step.number, results[-1])
+        results = of_graph(plan, results)
         self._nan_origin.on_result(step.number, results, range(len(results)))
         return as_arrays(results, is_lost)
 
@@ -246,18 +290,52 @@ class StepExchanges:
         assert previous.sums.deferred is not None
         (plan, results, *_), is_lost = previous.sums.deferred, previous.sums.is_lost
         bucket, index = plan.buckets[number], previous.sums.all_reduces - 1
+        has_increments = number == plan.increments_bucket
+        tensors = bucket.tensors[:-1] if has_increments else bucket.tensors
         if not is_lost:
-            slices = self._wait(previous, index, plan, results, bucket.slices)
+            slices = self._wait_for_bucket(previous, number)
             keeps = previous.is_layered
             if slices and self._lacking(previous, index, results, bucket.tensors, keeps):
                 # The decision needs the contributors to all slices.
-                rest = [part for other in plan.buckets[:number] for part in other.slices]
-                if (slices := self._wait(previous, index, plan, results, rest)) is not None:
+                if all(self._wait_for_bucket(previous, other) for other in range(number)):
                     self._end_attempt(previous, index, results, keeps, applied)
+                slices = None
             self._handle(Received(slices, is_deferred=True))
-            self._nan_origin.on_result(previous.number, results, bucket.tensors)
+            self._nan_origin.on_result(previous.number, results, tensors)
             is_lost = slices is None
-        return as_arrays([results[t] for t in bucket.tensors], is_lost)
+        if has_increments and not is_lost:
+            self._increments.receive(previous.number, results[-1])
+        return as_arrays([results[t] for t in tensors], is_lost)
+
+    def receive_increments(self, previous: Step) -> bool:
+        """Waits for the increments of a deferred step alone; returns whether they are complete."""
+        assert previous.sums.deferred is not None
+        (plan, results, *_), index = previous.sums.deferred, previous.sums.all_reduces - 1
+        if plan.increments_bucket is None or previous.attempt.is_repeat:
+            return False
+        slices = self._wait_for_bucket(previous, plan.increments_bucket)
+        self._early = (previous.number, index), slices
+        if slices is None or self._session.exchanges.incomplete(previous.number, index):
+            return False
+        self._increments.receive(previous.number, results[-1])
+        return True
+
+    def may_be_incomplete(self, previous: Step, number: int) -> bool:
+        """Returns whether the buckets that follow one in a deferred update may yet lack a share."""
+        assert previous.sums.deferred is not None
+        if previous.attempt.on_absence != pb.REPEAT or previous.sums.is_lost:
+            return False
+        plan, index = previous.sums.deferred.plan, previous.sums.all_reduces - 1
+        rest = (part for bucket in plan.buckets[:number] for part in bucket.slices)
+        return not self._session.exchanges.are_complete(previous.number, index, rest)
+
+    def _wait_for_bucket(self, previous: Step, number: int) -> tuple[int, int] | None:
+        assert previous.sums.deferred is not None
+        (plan, results, *_), index = previous.sums.deferred, previous.sums.all_reduces - 1
+        is_early = self._early is not None and self._early[0] == (previous.number, index)
+        if self._early is not None and is_early and number == plan.increments_bucket:
+            return self._early[1]
+        return self._wait(previous, index, plan, results, plan.buckets[number].slices)
 
     def _lacking(
         self, step: Step, index: int, results: list[Output], tensors: Iterable[int], keeps: bool
@@ -337,6 +415,11 @@ class StepExchanges:
         block = _Block(specs)
         self._blocks = [*self._blocks[1 - _MAX_BLOCKS :], block]
         return block.outputs()
+
+
+def of_graph(plan: ExchangePlan, outputs: list[Output]) -> list[Output]:
+    """Returns the sums of an all-reduce without those of its increments."""
+    return outputs if plan.increments_bucket is None else outputs[:-1]
 
 
 def as_arrays(outputs: Sequence[Output], is_lost: bool = False) -> list[np.ndarray]:

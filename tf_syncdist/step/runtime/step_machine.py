@@ -15,7 +15,7 @@ from tf_syncdist.balancing.proportions import Shares
 from tf_syncdist.propagation.slices import ExchangePlan
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.step.runtime.hook_position import HookPosition
-from tf_syncdist.step.runtime.interfaces import Batch, Snapshot, StepRecord
+from tf_syncdist.step.runtime.interfaces import Batch, Carried, Snapshot, StepRecord
 
 
 class Mode(enum.IntEnum):
@@ -88,6 +88,8 @@ class Attempt(NamedTuple):
     is_earlier: bool = False  # Whether it computes an earlier batch of the same update.
     is_partial: bool = False  # Whether it computes only some of the worker's examples.
     continues: bool = False  # Whether the next `Begin` continues this attempt.
+    has_ended: bool = False  # Whether only the all-reduce of its increments remains.
+    survivors: frozenset[int] = frozenset()  # If they keep their gradients, the first attempt's.
 
 
 class AwaitedState(NamedTuple):
@@ -96,6 +98,7 @@ class AwaitedState(NamedTuple):
     values: list[Any]
     position: HookPosition
     script: Any
+    totals: Any = None
 
 
 class Lag(NamedTuple):
@@ -158,7 +161,17 @@ class Step(NamedTuple):
         """Whether a finished step has left out the all-reduce of its accumulated gradients."""
         if self.site is None or not self.site.variables_to_undo.accumulations:
             return False
-        return self.sums.all_reduces - self.attempt.first_all_reduce < len(self.site.exchanges)
+        received = self.sums.all_reduces - self.attempt.first_all_reduce - self.attempt.has_ended
+        return received < len(self.site.exchanges)
+
+    @property
+    def carried_now(self) -> Carried | None:
+        """The step's metrics, if its current all-reduce is the one that carries them."""
+        carried, attempt = self.site and self.site.carried, self.attempt
+        if not carried or attempt.is_earlier:
+            return None
+        current = None if attempt.has_ended else self.sums.all_reduces - attempt.first_all_reduce
+        return carried if carried.all_reduce == current else None
 
     @property
     def has_incomplete_previous(self) -> bool:
@@ -424,7 +437,7 @@ def _begin(step: Step, site: StepRecord) -> Transition:
         attempt = step.attempt._replace(continues=False)
         return step._replace(site=site, mode=Mode.COMPUTE, attempt=attempt), ()
     previous, count = step.previous, step.sums.all_reduces if step.attempt.is_repeat else 0
-    attempt = step.attempt._replace(first_all_reduce=count)
+    attempt = step.attempt._replace(first_all_reduce=count, has_ended=False)
     begun = Step(step.number, Phase.PREPARING, site=site, previous=previous, lag=step.lag)
     begun = begun._replace(sums=Sums(count), attempt=attempt)
     if attempt.is_repeat:

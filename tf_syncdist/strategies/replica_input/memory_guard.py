@@ -42,14 +42,15 @@ class MemoryGuard:
         self._worked: dict[int, float] = {}
         self._failed_size, self._safe_size = math.inf, 0
 
-    def take_step(self, step: Callable[[Any], Any], part: Any) -> Any:
-        """Calls `step` with this worker's part of a batch, or with each piece of that part."""
+    def take_step(self, step: Callable[[Any], Any], part: Any, fraction: float | None) -> Any:
+        """Calls `step` with a part, or with each piece of it. By default, it is this worker's."""
         if not isinstance(part, Part):
             return step(part)
         extent = getattr(part.extent, "values", [part.extent])[0].shape[0]
         self.batch_size = max(self.batch_size, extent)
         controller = self._worker.controller
-        fraction = self._fraction(self._worker.session.worker_shares)
+        if fraction is None:
+            fraction = self._fraction(self._worker.session.worker_shares)
         if fraction <= self._usual_fraction:
             return step(part)
         size, number = _size(part), controller.run

@@ -45,7 +45,6 @@ class ScheduledShares:
         initial = self._stored_shares() if is_auto else option.shares
         self.follower = ShareFollower(session, controller, initial, self._before_step, is_auto)
         call.cleanup.callback(controller.reports.record_load, None)
-        call.cleanup.callback(controller.repeats.forget_batches)
         if not option.is_auto:
             call.cleanup.callback(session.use_shares, option.shares)
 
@@ -63,27 +62,28 @@ class ScheduledShares:
         start = self._call.input_start
         done = start.steps if epoch - self._call.first_epoch == start.epochs else 0
         self._epoch, self._first_step = epoch, self._worker.controller.run - done
-        self._worker.controller.repeats.begin_epoch()
 
     def end_epoch(self) -> None:
         """Does nothing, because the shares do not depend on epochs."""
 
     def _report_load(self, shares: Shares) -> None:
         controller, call = self._worker.controller, self._call
+        self._load.compile_seconds = controller.measurements.compilations.new_size_seconds
+        self._load.keeps_gradients = controller.repeats.keeps_gradients
+        controller.reports.record_load(self._load)
+        if not self._is_auto:
+            return
         done, epochs = controller.run - self._first_step, call.arguments.get("epochs", 1)
         if self._epoch_steps:
             self._load.remaining_steps = max((epochs - self._epoch) * self._epoch_steps - done, 1)
         size = call.global_batch_size or self._memory.batch_size
         self._load.min_fraction = self._min_fraction(size)
         self._load.max_fraction = self._memory.max_fraction
-        self._load.compile_seconds = controller.measurements.compilations.new_size_seconds
-        controller.reports.record_load(self._load)
         if call.order is not None:
             call.order.parts = InputParts(shares)
 
     def _before_step(self, before: Shares, shares: Shares) -> None:
-        if self._is_auto:
-            self._report_load(shares)
+        self._report_load(shares)
         if shares == before:
             return
         worker, size = self._worker, self._call.global_batch_size or self._memory.batch_size

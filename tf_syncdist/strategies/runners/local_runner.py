@@ -3,6 +3,8 @@
 import dataclasses
 from typing import Any
 
+import tensorflow as tf
+
 from tf_syncdist.keras_hooks.compiled_inference import compile_if_requested
 from tf_syncdist.strategies.runners.request import CallOnDevices, StepRequest
 from tf_syncdist.strategies.runners.step_compiler import StepCompiler
@@ -26,6 +28,12 @@ class LocalRunner:
     folds_seeds: bool
 
     def run(self, request: StepRequest) -> Any:
+        if request.call is None or tf.executing_eagerly():
+            return self._run(request)
+        with request.call.around_trace(request.input.args[:1]):
+            return self._run(request)
+
+    def _run(self, request: StepRequest) -> Any:
         # 1. Plan the loss. It needs corrections only if several devices share the batch.
         with self.losses.planned(request) as weighting:
             # 2. Build the function to trace.

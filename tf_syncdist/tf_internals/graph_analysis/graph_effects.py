@@ -15,6 +15,7 @@ import tensorflow as tf
 
 from tf_syncdist.tf_internals import graph_adapter, op_hooks, op_types, subgraphs, variable_adapter
 from tf_syncdist.tf_internals.graph_analysis import update_rules
+from tf_syncdist.tf_internals.graph_analysis.reordering import Followers as Followers
 from tf_syncdist.tf_internals.graph_analysis.update_rules import EXCHANGE_NAME
 
 # What is summed as what.

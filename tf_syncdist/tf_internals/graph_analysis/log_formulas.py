@@ -5,6 +5,7 @@ workers; averaging the workers' values, as for a log of the last batch, would be
 """
 
 import dataclasses
+import functools
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -69,10 +70,14 @@ def _formula(
     def compute(values: dict[str, tf.Tensor]) -> tf.Tensor:
         return graph_parts.emit(graph_adapter.FuncGraph("logs"), nodes, None, values, [result])[0]
 
+    @functools.cache
+    def traced() -> Callable:
+        # A concrete function also runs under `tf.config.run_functions_eagerly`.
+        specs = {name: tf.TensorSpec(v.shape, v.dtype) for name, v in reads.items()}
+        return compute.get_concrete_function(specs)
+
     def evaluate() -> tf.Tensor:
         # An eager read of a metric variable returns its value over all workers.
-        values = {name: tf.convert_to_tensor(variable) for name, variable in reads.items()}
-        # A concrete function also runs under `tf.config.run_functions_eagerly`.
-        return compute.get_concrete_function(values)(values)
+        return traced()({name: tf.convert_to_tensor(v) for name, v in reads.items()})
 
     return evaluate

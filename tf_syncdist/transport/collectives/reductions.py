@@ -24,6 +24,11 @@ class Combination(enum.Enum):
 Term = tuple[Combination, Any]
 
 
+def increase(new: np.ndarray, old: np.ndarray) -> np.ndarray:
+    """Returns the difference. An infinite value that has not changed adds nothing, not NaN."""
+    return np.subtract(new, old, out=np.zeros_like(new), where=new != old)
+
+
 class PackedTerms:
     """One worker's terms, sorted by what the aggregator does with them.
 
@@ -53,7 +58,7 @@ class PackedTerms:
         elif combination is Combination.INCREASES:
             initial, current = value
             self.copies.append(initial)
-            self.sums.append(current - initial)
+            self.sums.append(increase(current, initial))
         else:
             self.maxima.append(value if combination is Combination.LARGEST else -value)
 

@@ -134,6 +134,14 @@ class Collectives(SessionPart):
         with self._changed:
             return self._find(collective.key) is not None
 
+    def pinned_values(self, collective: Collective) -> list[Any]:
+        """Returns what the job's state keeps of the broadcasts with one name, the oldest first."""
+        with self._changed:
+            pinned = self._link.job_state.message.pinned_results
+            found = [one for one in pinned if one.header.key.name == collective.name]
+        results = (StoredResult(one.header, [memoryview(one.payload)]) for one in found)
+        return [value for result in results for value in _values_in(result).values()]
+
     def _run(
         self, collective: Collective, part: pb.CollectivePart, payload: list[memoryview]
     ) -> StoredResult:

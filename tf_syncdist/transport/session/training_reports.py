@@ -42,6 +42,8 @@ class TrainingReports(SessionPart):
             return
         self._due_at = now + _INTERVAL_SECONDS
         self._speed.append((now, run))
+        # Reading the logs may wait for their round, which must not happen under the lock.
+        logs = dict(logs)
         with self._changed:
             training.epoch, training.step = min(epoch, _MAX_COUNT), min(step, _MAX_COUNT)
             if training.steps < step and (ends or training.steps):

@@ -13,7 +13,7 @@ from google.protobuf.message import Message as AnyMessage
 
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
-PROTOCOL = 59
+PROTOCOL = 60
 # The size of a `RaisedError`, which becomes a part of the job's state.
 MAX_ERROR_BYTES = 4096
 

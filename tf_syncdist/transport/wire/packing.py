@@ -30,6 +30,7 @@ def header_of(part: Slice, plan: ExchangePlan, run: int, exchange: int) -> pb.Co
         layout=plan.layout,
         priority=part.priority,
         offset=part.offset,
+        unscaled_elements=part.unscaled_elements,
         buffer_bytes=0 if part.row_elements else plan.nbytes[part.shard],
     )
 

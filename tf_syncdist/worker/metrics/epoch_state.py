@@ -3,18 +3,25 @@
 One reduction carries everything that is combined: metrics, and state that training writes
 outside of an optimizer, such as the statistics of batch normalization. Fingerprints of the weights
 find a worker that has diverged.
+
+If the rounds carry the metrics (`step/runtime/totals.py`), that reduction adds only the increments
+of the steps since the last round, which exist with gradient accumulation.
 """
 
+import contextlib
+import contextvars
+import itertools
 import weakref
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 import numpy as np
 import tensorflow as tf
 
 from tf_syncdist.propagation.variable_names import unnumbered
-from tf_syncdist.step.common_variables import CommonState
+from tf_syncdist.step.common_variables import CommonState, carried_variables
 from tf_syncdist.step.runtime.controller import RunController
 from tf_syncdist.step.runtime.divergence import VariableKey, WeightFingerprints
+from tf_syncdist.step.runtime.interfaces import Column, Parts, Total
 from tf_syncdist.tf_internals import variable_adapter, variables
 from tf_syncdist.tf_internals.graph_analysis.update_rules import UpdateRule, joint
 from tf_syncdist.transport.collectives.description import Collective
@@ -28,6 +35,8 @@ _ASSIGNED_WEIGHTS = Collective("assigned weights")
 _WEIGHTS = Collective("weights after an epoch")
 
 _VariablesById = weakref.WeakValueDictionary[int, tf.Variable]
+# While the logs of a step are computed: the values that the metrics had after it, by their `id`s.
+_earlier_values = contextvars.ContextVar[Mapping[int, np.ndarray]]("tf_syncdist_metric_values")
 
 
 class EpochState:
@@ -38,6 +47,7 @@ class EpochState:
         weight: How many steps this worker had computed since the reduction before that one.
         present: The workers that contributed to the last reduction.
         forward_seconds: By worker, its time for a forward pass at the last reduction, or 0.
+        logs: The means of the logs that come from no metric, if that reduction has had them.
         covers_whole_batches: Whether every worker computes all examples in the current call.
     """
 
@@ -68,6 +78,7 @@ class EpochState:
         self.last_step = self.weight = self._compared_step = 0
         self.covers_whole_batches = False
         self.present: Sequence[int] = ()
+        self.logs: dict[str, float] = {}
         self.forward_seconds = np.zeros(session.config.num_workers)
         # How many steps this worker had computed at the last reduction.
         self._computed = 0
@@ -120,18 +131,30 @@ class EpochState:
         for known in (self._rules, self._sums, self._earlier_sums):
             known.pop(variable, None)
 
-    def synchronize(self, compares: bool = True) -> None:
+    def column_of(self, variable: tf.Variable) -> Column:
+        """Describes how the increments of a metric or a summed weight make up its total."""
+        rule, name = self._rules.get(id(variable)), unnumbered(variable.name)
+        shape = tuple(variable.shape.as_list())
+        if not variable_adapter.is_sync_on_read(variable):
+            return Column(name, shape, Combination.SUM)
+        if not (self.covers_whole_batches or variable.covers_whole_batches):
+            return Column(name, shape, combining.of_parts(variable, rule))
+        combination = Combination.SUM if rule is UpdateRule.ADDED else Combination.ONE
+        return Column(name, shape, combination, is_shared=True)
+
+    def synchronize(self, compares: bool = True, is_joint: bool = True) -> None:
         """Combines metrics and layer state across workers, if a step has run since the last time.
 
         With `compares`, it also checks the weights for divergence, which is too slow for every
-        batch. Without it, it does so only if any worker's script has assigned weights.
+        batch. Without it, it does so only if any worker's script has assigned weights. Unless
+        the call `is_joint`, the other workers may never make it.
         """
         with self._controller.up_to_date():
             done, computed = self._controller.run, self._controller.measurements.computed_steps
         if done > self.last_step:
             self.weight = computed - self._computed
             self.last_step, self._computed = done, computed
-            self._reduce(compares)
+            self._reduce(compares, is_joint)
             self._controller.state.freeze(compares)
             self._compared_step = done if compares else self._compared_step
 
@@ -225,10 +248,15 @@ class EpochState:
         `may_all_reduce` allows communication with other workers; it must be false during
         evaluation.
         """
+        if (value := _earlier_values.get({}).get(id(variable))) is not None:
+            return tf.constant(value, variable.dtype)
+        if variable.is_carried and variable.total is not None:
+            with self._controller.up_to_date():
+                return tf.constant(carried_variables.estimate(variable), variable.dtype)
         # A worker that has rejoined does not know the metrics of models that were trained earlier.
-        is_recent = id(variable) in self._state.usage.in_epoch
+        is_recent = id(variable) in self._state.usage.in_epoch and not variable.is_carried
         if may_all_reduce and is_recent and id(variable) in self._metrics:
-            self.synchronize()
+            self.synchronize(is_joint=False)
         found = self._sums.get(id(variable))
         if found is None and id(variable) not in self._state.usage.current:
             found = self._earlier_sums.get(id(variable))
@@ -240,13 +268,19 @@ class EpochState:
             return None
         return tf.constant(total, variable.dtype)
 
+    @contextlib.contextmanager
+    def reading(self, values: Mapping[int, np.ndarray]) -> Iterator[None]:
+        """Returns a context in which `read` returns these values, by their variables' `id`s."""
+        with _earlier_values.set(values):
+            yield
+
     def hold(self, metrics: Sequence[tf.Variable], values: Sequence[np.ndarray]) -> None:
         """Makes `read` return `values` for these metric variables until the variables change."""
         for variable, value in zip(metrics, values, strict=True):
             self._watch(variable)
             self._sums[id(variable)] = (value, variables.read_copies(variable))
 
-    def _reduce(self, compares: bool) -> None:
+    def _reduce(self, compares: bool, is_joint: bool) -> None:
         # Workers that joined late do not have the variables of previously trained models.
         usage = self._state.usage
         trained = usage.take_recent()
@@ -259,34 +293,49 @@ class EpochState:
         kept = [v for v in kept if not variables.is_recurrent_state(v)]
         every = [*metrics, *kept]
         self._retained |= {id(v): v for v in every}
-        held = [variables.read_copies(v) for v in every]
-        terms = [self._term(v, copies) for v, copies in zip(every, held, strict=True)]
-        names = [
-            (unnumbered(v.name), v.shape.as_list(), combination.name)
-            for v, (combination, _) in zip(every, terms, strict=True)
-        ]
         weights = self.fingerprints() if compares else self.no_fingerprints()
         assignments, self._assignments = self._assignments, self._state.count_assignments()
         has_assigned = not compares and assignments != self._assignments
         seconds = np.zeros_like(self.forward_seconds)
         seconds[self._session.config.worker] = self._controller.measurements.speed.forward_seconds
-        collective = _METRICS.at(self._controller.run, self.last_step)
         others = [(Combination.LARGEST, has_assigned), (Combination.SUM, seconds), *weights.terms]
-        reduced = self._session.collectives.reduce(
-            collective, [*terms, *others], self.weight * self._share, layout=names
+        repeats, increments = self._controller.repeats, self._controller.all_reduces.increments
+        for attempt in itertools.count():
+            held = [variables.read_copies(v) for v in every]
+            terms = [self._term(v, copies) for v, copies in zip(every, held, strict=True)]
+            names = [
+                (unnumbered(v.name), v.shape.as_list(), combination.name)
+                for v, (combination, _) in zip(every, terms, strict=True)
+            ]
+            logs = np.append(increments.logs + np.zeros(len(increments.log_keys)), increments.share)
+            terms += [(Combination.LARGEST, repeats.holdings()), (Combination.SUM, logs), *others]
+            collective = _METRICS.at(self._controller.run, self.last_step, attempt)
+            reduced = self._session.collectives.reduce(
+                collective, terms, self.weight * self._share, layout=names
+            )
+            *common, holdings, logs, has_any_assigned, self.forward_seconds, _, _ = reduced.values
+            if (parts := repeats.check_parts(holdings, is_joint)) is not Parts.RECOMPUTED:
+                break
+        means = (logs[:-1] / logs[-1]).tolist() if logs[-1] else []
+        self.present, self.logs = (
+            reduced.workers,
+            dict(zip(increments.log_keys, means, strict=False)),
         )
-        *common, has_any_assigned, self.forward_seconds, _, _ = reduced.values
-        self.present = reduced.workers
-        self._lost_metrics.warn(reduced.workers, self.covers_whole_batches)
+        if parts is Parts.LOST or not all(v.is_carried for v in metrics):
+            self._lost_metrics.warn(reduced.workers, self.covers_whole_batches)
+        else:
+            self._lost_metrics.forget()
         weights.resync(weights.compare_with_majority(collective, reduced))
         if has_any_assigned:
             self.compare_weights(_ASSIGNED_WEIGHTS.at(self._controller.run, self.last_step))
-        for place, variable in enumerate(metrics):
-            if terms[place][0] is Combination.SUM:
-                common[place] = common[place] + variable.start
         values = [c.astype(copies[0].dtype) for c, copies in zip(common, held, strict=True)]
         for variable, value, copies in zip(metrics, values, held, strict=False):
             self._sums[id(variable)] = (value, copies)
+            if variable.is_carried and is_joint:
+                own = carried_variables.over_devices(variable, variable.column, copies)
+                variable.total = Total(np.asarray(value), own)
+        if is_joint:
+            repeats.update.counted_until = self.last_step
         if reduced.weight and not self._controller.step.is_ahead:
             variables.assign(kept, values[len(metrics) :])
             self._state.now_common(kept)
@@ -302,11 +351,17 @@ class EpochState:
             combination = Combination.MEAN
         else:
             combination = combining.of_state(variable, rule)
-        if combination is Combination.INCREASES:
-            last = self._state.last_common(variable)
-            return combination, np.array([last, copies[0]], np.float64)
+        if combination in (Combination.SUM, Combination.INCREASES):
+            is_metric = combination is Combination.SUM
+            own = combining.over_replicas(combination, copies) if is_metric else copies[0]
+            # Every worker's sum began with the same value, which counts once.
+            start = variable.start if is_metric else self._state.last_common(variable)
+            total = variable.total or Total(start, start)
+            current = total.including(np.asarray(own, np.float64), combination)
+            pair = [np.broadcast_to(each, own.shape) for each in (total.value, current)]
+            return Combination.INCREASES, pair
+        if variable.is_carried and variable.total is not None:
+            return combination, carried_variables.estimate(variable)
         if combination is Combination.ONE:
             return combination, copies[0]
-        value = combining.over_replicas(combination, copies)
-        # Every worker's sum began with the same value, which counts once.
-        return combination, value - variable.start if combination is Combination.SUM else value
+        return combination, combining.over_replicas(combination, copies)

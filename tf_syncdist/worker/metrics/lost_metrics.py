@@ -1,4 +1,7 @@
-"""Warns when a worker leaves the job before its training metrics have been combined."""
+"""Warns when a worker leaves the job before its training metrics have been combined.
+
+That can happen only where no round carries them: in custom loops, elastic jobs and under a cutoff.
+"""
 
 from collections.abc import Callable, Collection
 
@@ -19,6 +22,10 @@ class LostMetrics:
             # A worker without a share computes no examples, so it has no metrics to lose.
             computing = {w: i for w, i in self._incarnations().items() if not shares or shares[w]}
             self._initial, self._shares = computing | self._initial, shares
+
+    def forget(self) -> None:
+        """Replaces `warn` after a reduction whose metrics the rounds have carried."""
+        self._initial = {}
 
     def warn(self, contributors: Collection[int], uses_first_only: bool) -> None:
         """Warns if a member has been restarted, or has left without contributing its metrics.

@@ -1,6 +1,6 @@
 """Logs and metrics of a program's own, such as what a `train_step` returns besides metrics."""
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any
 
 import keras
@@ -12,6 +12,7 @@ from tf_syncdist.tf_internals import optimizer_adapter, variable_adapter
 from tf_syncdist.tf_internals.graph_analysis.log_formulas import flattened
 from tf_syncdist.tf_internals.nested_metrics import each_metric
 from tf_syncdist.tf_internals.variables import optimizers_of
+from tf_syncdist.worker.metrics.global_logs import GlobalLogs
 
 
 def common(
@@ -24,12 +25,38 @@ def common(
     A log that the step computes from metrics is recomputed from those of all workers. If the trace
     does not tell, a log counts as the metric of the same name. `combined` handles the rest.
     """
-    flat, sources = dict(flattened(logs)), planning.log_sources(model)
-    results = {key: value for key, value in _results(model) if key not in sources.of_batch}
-    results |= {key: formula() for key, formula in sources.formulas.items()}
+    flat = dict(flattened(logs))
+    results = of_metrics(model, flat)
     same = results | combined({k: value for k, value in flat.items() if k not in results})
     # The history has them in the program's order.
     return {key: same[key] for key in flat}
+
+
+def of_all_devices(model: keras.Model, logs: dict[str, Any]) -> dict[str, Any]:
+    """Returns an evaluation's last logs. Keras has averaged the results of the devices' metrics."""
+    formulas = planning.log_sources(model, "test").formulas
+    if not formulas:
+        return logs
+    return {key: formulas[key]() if key in formulas else value for key, value in flattened(logs)}
+
+
+def of_metrics(model: keras.Model, keys: Collection[str]) -> dict[str, Any]:
+    """Computes those of some logs that come from metrics alone."""
+    sources = planning.log_sources(model)
+    found = {key: sources.formulas[key]() for key in keys if key in sources.formulas}
+    missing = {*keys} - found.keys() - sources.of_batch
+    for key, value in _results(model) if missing else ():
+        if key in missing:
+            found[key] = value
+            missing.remove(key)
+            if not missing:
+                break
+    return found
+
+
+def to_python(original: Callable, logs: Any) -> Any:
+    """Replaces Keras' conversion of logs to numbers, which would read all of them."""
+    return logs if isinstance(logs, GlobalLogs) else original(logs)
 
 
 def like(logs: Mapping[str, Any], values: Mapping[str, Any]) -> dict[str, Any]:
