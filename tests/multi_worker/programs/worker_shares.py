@@ -180,6 +180,9 @@ def paused():
             deadline = time.monotonic() + 60
             while STRATEGY.report().rounds < 32 and time.monotonic() < deadline:
                 time.sleep(0.02)
+        if batch >= 32 and STRATEGY.worker_index == 0 and SIZES[True][-1] == 12:
+            # By itself, this worker could end the epoch before worker 1 has caught up.
+            time.sleep(0.3)
 
     data = tf.data.Dataset.range(600).map(lambda n: (tf.one_hot(n, 600), 1e6)).batch(12)
     watch = keras.callbacks.LambdaCallback(on_train_batch_end=pause)
