@@ -22,7 +22,7 @@ def alternate(_, latest, first_step):
     if first_step < latest.step + 3:
         return []
     change = ScheduleChange(first_step, not latest.is_layered)
-    is_probe = latest.is_layered and first_step % 2
+    is_probe = latest.is_layered and first_step % 3
     return [change, ScheduleChange(first_step + 1, True)] if is_probe else [change]
 
 

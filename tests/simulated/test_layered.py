@@ -2,7 +2,7 @@
 
 import pytest
 
-from tf_syncdist.aggregation.leadership import Leadership
+from tf_syncdist.balancing import share_schedule
 from tf_syncdist.propagation.schedule_choice import ScheduleChooser
 
 from .drawn import DRAWS, drawn
@@ -50,14 +50,14 @@ def test_restarted_and_late_workers_know_the_same_link_speed():
 
 
 def test_the_schedule_changes_in_both_directions():
-    result = Job(0, Settings(("jump_clock",), count=3, layered=True)).run()
+    result = Job(0, Settings(("jump_clock",), count=4, layered=True)).run()
     assert not result.wrong
     log = "\n".join(text for *_, text in result.log)
     assert "gradients are sent by layers" in log and "gradients are sent in large buckets" in log
 
 
 def test_a_change_for_a_step_that_may_have_started_is_detected(monkeypatch):
-    settings = drawn(4)._replace(layered=True)
-    assert not Job(4, settings).run().wrong
-    monkeypatch.setattr(Leadership, "first_changeable_step", lambda _, step: step + 1)
-    assert Job(4, settings).run().wrong
+    settings = drawn(8)._replace(layered=True)
+    assert not Job(8, settings).run().wrong
+    monkeypatch.setattr(share_schedule, "first_step", lambda closing, *_: closing + 1)
+    assert Job(8, settings).run().wrong

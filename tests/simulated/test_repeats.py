@@ -21,7 +21,7 @@ def test_a_worker_that_has_seen_other_attempts_behind_a_partition_rejoins(seed):
 
 def test_a_partly_updated_state_is_not_sent(monkeypatch):
     monkeypatch.setattr(ScheduleChooser, "changes", alternate)
-    assert "MissingExamplesError" in repeats.with_faults(36).run().wrong
+    assert "MissingExamplesError" in repeats.with_faults(232).run().wrong
 
 
 def test_an_incomplete_update_is_detected(monkeypatch):
