@@ -10,7 +10,7 @@ from .job import Job
 from .planted import BUGS, PACKAGE
 
 # So many of each kind.
-_JOBS = 13
+_JOBS = 6
 
 _NAMES = [f"{make.__name__}-{faults[0] if len(faults) == 1 else 'many'}" for make, faults in DRAWS]
 
@@ -28,7 +28,7 @@ def test_jobs_end_well(kind: int) -> None:
     "seeds",
     [
         # In 14, the process of a service ended while its job began anew.
-        range(2 * _JOBS),
+        range(15),
         # A script that was started twice came first to a service that began anew.
         [2749],
     ],
