@@ -17,7 +17,7 @@ from .faults import KINDS, STRANGE_KINDS
 from .job import Job, Result, Settings
 from .layered import alternate
 
-# So many jobs for each process are begun before the oldest of them has ended.
+# The number of jobs per process that may be queued or running at the same time.
 _MOST_AHEAD = 3
 # So long a worker may do no run while nothing is at fault.
 _MOST_WAIT_SECONDS = 30.0
@@ -49,7 +49,7 @@ def run_all(
     seeds: Iterable[int],
     most: int,
 ) -> Iterator[tuple[int, Result]]:
-    """Runs a job for each seed, at most so many at once, and yields them in order."""
+    """Runs a job for each seed in a pool of processes, and yields the results in order."""
     running: collections.deque[tuple[int, concurrent.futures.Future[Result]]] = collections.deque()
     for seed in seeds:
         running.append((seed, pool.submit(run_one, seed)))
@@ -66,7 +66,7 @@ def main() -> int:
     parser.add_argument("--first", type=int, default=0, help="the first seed")
     parser.add_argument("--count", type=int, default=100, help="how many seeds")
     parser.add_argument("--jobs", type=int, default=1, help="how many processes run them")
-    parser.add_argument("--seconds", type=float, default=1e6, help="begin no job after so long")
+    parser.add_argument("--seconds", type=float, default=1e6, help="time limit for starting jobs")
     parser.add_argument("--log", action="store_true", help="print what happens in each job")
     parser.add_argument(
         "--faults", default=",".join(KINDS | STRANGE_KINDS), help="kinds of faults, with commas"
@@ -77,7 +77,7 @@ def main() -> int:
     parser.add_argument("--b", type=int, default=0, help="number of backup workers")
     parser.add_argument("--ps", type=int, default=0, help="number of `ps` tasks")
     parser.add_argument("--unknown_length", action="store_true", help="input that ends somewhere")
-    parser.add_argument("--first_workers", type=int, default=0, help="begin with so many workers")
+    parser.add_argument("--first_workers", type=int, default=0, help="initial number of workers")
     parser.add_argument("--compute_seconds", type=float, default=0.15, help="for one gradient")
     parser.add_argument("--period", type=int, default=1, help="runs for each exchange")
     parser.add_argument("--newcomers", type=int, default=0, help="machines that no cluster names")

@@ -9,7 +9,7 @@ from .drawn import DRAWS, at_home, drawn
 from .job import Job
 from .planted import BUGS, PACKAGE
 
-# So many of each kind.
+# The number of jobs of each kind.
 _JOBS = 6
 
 _NAMES = [f"{make.__name__}-{faults[0] if len(faults) == 1 else 'many'}" for make, faults in DRAWS]
