@@ -19,7 +19,7 @@ from .layered import alternate
 
 # The number of jobs per process that may be queued or running at the same time.
 _MOST_AHEAD = 3
-# So long a worker may do no run while nothing is at fault.
+# The longest time that a worker may take no step while no fault is active.
 _MOST_WAIT_SECONDS = 30.0
 
 
